@@ -31,12 +31,13 @@ from waypost._compat.listings import (
 from waypost.model import Instance
 from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX
 
+# The prefixes of a tag with the version. Kratos uses the first, Hertz and Kitex the second.
 _VERSION_TAGS: Final = ("version=", "version:")
-"""The prefixes of a tag with the version. Kratos uses the first, Hertz and Kitex the second."""
+
 _PORT: Final = re.compile(r"[1-9][0-9]{,4}")
 
+# Consul's tagged addresses. Kratos stores the URL and the port of each server under its scheme.
 Addresses = Mapping[str, tuple[str, int]]
-"""Consul's tagged addresses. Kratos stores the URL and the port of each server under its scheme."""
 
 
 # From an instance to metadata

@@ -21,17 +21,17 @@ from typing import Final, NamedTuple
 from waypost._base.protocol.overrides import weight_in
 from waypost.model._limits import PORTS_MAX
 
-ADDED_KEY: Final = "waypost-added"
-"""The metadata key whose items record what a listing has added."""
+ADDED_KEY: Final = "waypost-added"  # The metadata key whose items record what a listing has added.
+
+# The items that stand for added tags and added tagged addresses in Consul.
 TAGS_ITEM: Final = "Tags"
 URLS_ITEM: Final = "TaggedAddresses"
-"""The items that stand for added tags and added tagged addresses in Consul."""
-_WEIGHTS_PREFIX: Final = "weights:"
-"""The prefix of the item ``weights:LISTED:REGISTERED``."""
-PORT_PREFIX: Final = "port."
-"""The prefix of the metadata key for a named port."""
+
+_WEIGHTS_PREFIX: Final = "weights:"  # The prefix of the item `weights:LISTED:REGISTERED`.
+PORT_PREFIX: Final = "port."  # Begins the metadata key for a named port.
+
+# The prefixes of the keys that a listing can add. Nacos adds "kind", which holds the protocol.
 _REMOVABLE_PREFIXES: Final = ("version", "zone", "weight", "secure", "kind", PORT_PREFIX, ADDED_KEY)
-"""The prefixes of the keys that a listing can add. Nacos adds "kind", which holds the protocol."""
 
 
 # Recording additions in a listing

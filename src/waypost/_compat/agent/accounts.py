@@ -18,14 +18,14 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import SharedLimit, is_address
 from waypost.errors import WaypostError
 
-TOKENS_MAX: Final = 8_192
-"""The number of remembered tokens, which is far more than the programs of one machine have."""
-LOOKUPS_MAX: Final = 64
-"""The number of lookups in flight, which lets a short queue pass in one round trip."""
+TOKENS_MAX: Final = 8_192  # Far more than the programs of one machine have.
+LOOKUPS_MAX: Final = 64  # In flight at once. A short queue passes in one round trip.
+
+# How long an unconfirmed token is not looked up again. A node that lags learns a new token in less
+# time.
 UNKNOWN_S: Final = 1.0
-"""How long a token is not looked up again. A node that lags learns a new token in less time."""
-_UNKNOWN_MAX: Final = 256
-"""The number of such tokens. Forgetting one costs only another lookup."""
+
+_UNKNOWN_MAX: Final = 256  # Forgetting such a token costs only another lookup.
 
 
 class Accounts:
@@ -36,11 +36,10 @@ class Accounts:
         self._look_up = look_up
         self._default_token = default_token
         self._known: dict[bytes, str] = {}
+        # The time until which each unconfirmed token is not looked up again, oldest first.
         self._unknown: dict[bytes, float] = {}
-        """The time until which each unconfirmed token is not looked up again, oldest first."""
         self._lookups: dict[bytes, asyncio.Task[None]] = {}
-        self.slots = Slots(SharedLimit(per_tenant=LOOKUPS_MAX))
-        """The lookups in flight, by sender."""
+        self.slots = Slots(SharedLimit(per_tenant=LOOKUPS_MAX))  # The lookups in flight, by sender.
 
     def of(self, request: Request) -> str:
         """Return the identity of a request's token if it is known, or else the sender's account."""

@@ -52,14 +52,14 @@ lazy from waypost._compat.agent.xds import XdsProxy
 log = logging.getLogger("waypost.agent")
 
 KEY_FILE: Final = "agent-id"
-REFRESH_S: Final = 1.0
-"""How often the agent reads the default token again, and closes stalled connections."""
-LAG_S: Final = CUT_OFF_MS / 1000 + 2 * REPORT_S
-"""How long a starting agent retries a refused token.
 
-A node can lag by ``CUT_OFF_MS`` and still consider itself up to date, so it may refuse a token that
-was just created. The rest of the time allows for the next attempt.
-"""
+# How often the agent reads the default token again, and closes stalled connections.
+REFRESH_S: Final = 1.0
+
+# How long a starting agent retries a refused token. A node can lag by `CUT_OFF_MS` and still
+# consider itself up to date, so it may refuse a token that was just created. The rest of the time
+# allows for the next attempt.
+LAG_S: Final = CUT_OFF_MS / 1000 + 2 * REPORT_S
 
 
 class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
@@ -85,8 +85,8 @@ class Agent:
     def __init__(self, config: AgentConfig) -> None:
         """Load the agent's files. Raise ``Invalid`` or ``OSError`` if they are unusable."""
         validate_node(NodeEntry(config.name, config.advertise))
+        # The `host:port` of the "http", "dns" and "xds" listeners.
         self.addresses: dict[str, str] = {}
-        """The ``host:port`` of the "http", "dns" and "xds" listeners."""
         self._config = config
         self._default_token, namespace_of_token = _read_token(config.default_token_file)
         self._journal = Journal(config.data_dir)

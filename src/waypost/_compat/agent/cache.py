@@ -38,100 +38,79 @@ from waypost._server.api.http_server.responses import Headers
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of
 
-DNS_TOKEN_KEY: Final = b"dns"
-"""The ``token_key`` of all DNS answers, because DNS clients have no tokens."""
+DNS_TOKEN_KEY: Final = b"dns"  # All DNS answers share it, because DNS clients have no tokens.
+
+# For the token that the agent lends to clients without one. It is no hash, so that the entries are
+# still found if that token is replaced during an outage.
 DEFAULT_TOKEN_KEY: Final = b"default"
-"""The ``token_key`` of the responses for the token that the agent lends to clients without one.
 
-It is no hash, so that the entries are still found if that token is replaced during an outage.
-"""
-XDS_SUBJECT: Final = b"xds "
-"""The prefix of the subjects of xDS entries. Those of the Consul API start with a slash."""
-_ENTRY_BYTES: Final = 1_024
-"""The approximate memory that an entry uses in addition to its subject and body."""
+XDS_SUBJECT: Final = b"xds "  # A prefix. The subjects of the Consul API start with a slash.
+_ENTRY_BYTES: Final = 1_024  # The approximate memory of an entry, besides its subject and body.
 
-Key = tuple[bytes, bytes]
-"""The ``token_key`` and the ``subject`` of an entry."""
+Key = tuple[bytes, bytes]  # The `token_key` and the `subject` of an entry.
 
 log = logging.getLogger("waypost.agent")
 
 FILE: Final = "cache"
-WRITE_BYTES_PER_S: Final = 256 << 10
-"""The limit on the rate of writes to the file, so that a large cache does not keep a disk busy."""
+WRITE_BYTES_PER_S: Final = 256 << 10  # A large cache must not keep the disk busy.
 _CHECKSUM_BYTES: Final = 4
 
-BYTES_MAX: Final = 10 << 20
-"""The size of the cache, which fits the health entries of about 6,000 instances."""
-ABANDONED_S: Final = 3_600.0
-"""The time without a request after which an entry that cannot be refreshed is abandoned.
+BYTES_MAX: Final = 10 << 20  # Fits the health entries of about 6,000 instances.
 
-A client that logs in regularly leaves such entries behind with each of its tokens.
-"""
+# The time without a request after which an entry that cannot be refreshed is abandoned. A client
+# that logs in regularly leaves such entries behind with each of its tokens.
+ABANDONED_S: Final = 3_600.0
+
+# An eviction frees 1/64 of the space, so that few insertions have to scan all entries.
 _FREED_SHARE: Final = 64
-"""An eviction frees 1/64 of the space, so that few insertions have to scan all entries."""
-_WITHOUT_TOKEN: Final = tenant_of(account_at(""))
-"""The tenant to which all clients without a token belong."""
+
+_WITHOUT_TOKEN: Final = tenant_of(account_at(""))  # The tenant of all clients without a token.
 
 
 class Rank(enum.IntEnum):
     """How valuable an entry is. A full cache evicts a tenant's entries of the lowest rank first."""
 
-    DISPOSABLE = 0
-    """A response that any made-up name yields, such as "not found"."""
-    MINOR = 1
-    """A response that is not a lookup, such as the value of a KV key."""
+    DISPOSABLE = 0  # A response that any made-up name yields, such as "not found".
+    MINOR = 1  # A response that is not a lookup, such as the value of a KV key.
     LOOKUP = 2
+    # DNS clients cannot send a token, so they share a tenant with all anonymous HTTP clients. This
+    # rank keeps those clients from displacing the DNS answers.
     DNS_LOOKUP = 3
-    """A lookup through DNS.
-
-    DNS clients cannot send a token, so they share a tenant with all anonymous HTTP clients. This
-    rank keeps those clients from displacing the DNS answers.
-    """
 
 
 class Entry(msgspec.Struct, kw_only=True, gc=False):
     """A response from a node. The encoded names of the fields are the format of the cache file."""
 
+    # The hash of the request's token, `DEFAULT_TOKEN_KEY` or `DNS_TOKEN_KEY`.
     token_key: bytes = msgspec.field(name="owner")
-    """The hash of the request's token, ``DEFAULT_TOKEN_KEY`` or ``DNS_TOKEN_KEY``."""
-    account: str = ""
-    """The identity or client address whose share of the cache the entry uses."""
-    subject: bytes
-    """What was read, such as a path or a DNS question."""
+    account: str = ""  # The identity or client address whose share of the cache the entry uses.
+    subject: bytes  # What was read, such as a path or a DNS question.
 
     # The response
     body: bytes
     status: int = 0
     headers: Headers = []
-    cluster: str
-    """The id of the registry that responded."""
+    cluster: str  # The id of the registry that responded.
     revision: int
 
     # How the entry is treated
-    request: bytes = b""
-    """The request that refreshes the entry, or b"" if the entry is not refreshed."""
+    request: bytes = b""  # The request that refreshes the entry, or b"" if it is not refreshed.
     uses_default_token: bool = False
-    is_minor: bool = False
-    """True if the entry is not a lookup (see ``Rank.MINOR``)."""
-    is_disposable: bool = False
-    """True if any made-up name yields such a response (see ``Rank.DISPOSABLE``)."""
-    is_saved: bool = True
-    """True if the entry is written to the file, and False if it stays in memory."""
+    is_minor: bool = False  # See `Rank.MINOR`.
+    is_disposable: bool = False  # See `Rank.DISPOSABLE`.
+    is_saved: bool = True  # If False, the entry stays in memory only.
 
     # Whether the entry is outdated. Each second, the node sends the agent an array of *change
     # counters*. When a service changes, its counter advances.
-    counters: tuple[int, ...] = ()
-    """The positions in that array of the services that the response depends on."""
+    counters: tuple[int, ...] = ()  # The positions in that array of the response's services.
+    # The values of those counters before the request was sent, or b"" to force a refresh. The entry
+    # is outdated once the current values differ from these.
     stamp: bytes = b""
-    """The values of those counters before the request was sent, or b"" to force a refresh.
-
-    The entry is outdated once the current values differ from these.
-    """
 
     fetched_s: float = msgspec.field(default_factory=time.monotonic)
     used_s: float = msgspec.field(default_factory=time.monotonic)
+    # The time of the latest refresh or attempt at one, or 0 if that is `fetched_s`.
     attempted_s: float = 0.0
-    """The time of the latest refresh or attempt at one, or 0 if that is ``fetched_s``."""
 
     @property
     def key(self) -> Key:
@@ -163,8 +142,7 @@ class Origin(msgspec.Struct, frozen=True):
     """The agent's namespace when the entries were fetched, and where that namespace came from."""
 
     namespace: str
-    token_hash: bytes | None
-    """The hash of the agent's token, or None if the namespace was configured."""
+    token_hash: bytes | None  # Of the agent's token, or None if the namespace was configured.
 
 
 class SavedCache(msgspec.Struct):
@@ -178,15 +156,14 @@ class CacheFile:
     """The file of one cache. Without a data directory, nothing is loaded or saved."""
 
     def __init__(self, data_dir: Path | None) -> None:
+        # Whether the cache has a change that the file lacks. The cache sets this.
         self.is_outdated = False
-        """Whether the cache has a change that the file lacks. The cache sets this."""
+        # Whether the file has entries that clients may no longer read. The cache sets this.
         self.has_revoked_entries = False
-        """Whether the file has entries that clients may no longer read. The cache sets this."""
         self._path = None if data_dir is None else data_dir / FILE
         self._next_write_s = 0.0
         self._writing: asyncio.Future[None] | None = None
-        self._has_failed = False
-        """Whether the latest write failed, so that another failure is not logged."""
+        self._has_failed = False  # Only the first of consecutive failures is logged.
 
     def load(self, bytes_max: int) -> SavedCache | None:
         """Return the content of the file, or None if it is missing, damaged or too large."""
@@ -276,18 +253,16 @@ def _convert_times(saved: SavedCache) -> None:
 class Cache:
     def __init__(self, data_dir: Path | None) -> None:
         """Load the cache from ``data_dir``, or keep it in memory if that is None."""
+        # The token for each `Entry.token_key`, which refreshes need. Tokens are never saved.
         self.tokens: dict[bytes, str] = {}
-        """The token for each ``Entry.token_key``, which refreshes need. Tokens are never saved."""
-        self._entries: dict[Key, Entry] = {}
-        """The entries, least recently used first."""
-        self._entry_counts = Counter[bytes]()
-        """The number of entries for each token. A token is forgotten with its last entry."""
+        self._entries: dict[Key, Entry] = {}  # Least recently used first.
+        self._entry_counts = Counter[bytes]()  # A token is forgotten with its last entry.
         self._eviction = _EvictionOrder()
         self._file = CacheFile(data_dir)
 
         saved = self._file.load(bytes_max=2 * BYTES_MAX)
+        # The namespace for which the entries were fetched, or None if it is not known yet.
         self.origin = None if saved is None else saved.origin
-        """The namespace for which the entries were fetched, or None if it is not known yet."""
         if saved is not None:
             for entry in saved.entries:
                 self.put(entry)
@@ -399,8 +374,8 @@ class _EvictionOrder:
 
     def __init__(self) -> None:
         self._bytes_by_tenant = Counter[str]()
+        # The keys for each tenant and rank, least recently used first. No queue is empty.
         self._queues = defaultdict[tuple[str, Rank], OrderedDict[Key, None]](OrderedDict)
-        """The keys for each tenant and rank, least recently used first. No queue is empty."""
 
     @property
     def total_bytes(self) -> int:

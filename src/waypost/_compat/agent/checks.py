@@ -55,16 +55,14 @@ from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.agent")
 
-PROBES_MAX: Final = 512
-"""The limit on concurrent probes, and on probes per second, which leaves most of a core free."""
+PROBES_MAX: Final = 512  # Both at once and per second. This leaves most of a core free.
+
+# How long a check keeps its status without a probe. It is three times the default timeout.
 SKIPPED_S: Final = 30.0
-"""How long a check keeps its status without a probe. It is three times the default timeout."""
-BATCH_BYTES: Final = 64 << 10
-"""The size of a batch of reports, which takes a node a few milliseconds to store."""
-FAILED_MAX: Final = 16
-"""The number of failed checks that a heartbeat can name, which keeps it within one packet."""
-_REPORT_BYTES: Final = 1_024
-"""The bytes that each report counts on top of its text. This caps a batch at 64 reports."""
+
+BATCH_BYTES: Final = 64 << 10  # A node stores such a batch of reports in a few milliseconds.
+FAILED_MAX: Final = 16  # The failed checks that a heartbeat can name. They fit in one packet.
+_REPORT_BYTES: Final = 1_024  # Counted on top of a report's text, which caps a batch at 64 reports.
 _NO_SLOT: Final = ProbeResult(
     "critical",
     "This check's owner has too many probes on the agent. Use longer intervals.",
@@ -78,10 +76,9 @@ class Finding(NamedTuple):
 
     status: CheckStatus
     output: str
+    # The output in the form that the agent has from the catalog, where a long one is a hash.
     abbreviated_output: str
-    """The output in the form that the agent has from the catalog, where a long one is a hash."""
-    is_answered: bool
-    """True if the status is the target's own answer, such as an HTTP status."""
+    is_answered: bool  # True if the status is the target's own answer, such as an HTTP status.
 
 
 class CheckTracker:
@@ -93,17 +90,14 @@ class CheckTracker:
     """
 
     def __init__(self, in_catalog: CheckState) -> None:
+        # The check's definition, and the state that the catalog is known to have.
         self.in_catalog = in_catalog
-        """The check's definition, and the state that the catalog is known to have."""
-        self.finding: Finding | None = None
-        """The latest finding, or None before the first one."""
+        self.finding: Finding | None = None  # The latest one, or None before the first.
+        # Whether the check is critical only because its probes time out. The agent tracks this
+        # itself, because the catalog may not receive every finding.
         self._has_only_timed_out = in_catalog.has_timed_out
-        """Whether the check is critical only because its probes time out.
-
-        The agent tracks this itself, because the catalog may not receive every finding.
-        """
+        # True if a report was sent, and it is unknown whether the registry has stored it.
         self._awaits_confirmation = False
-        """True if a report was sent, and it is unknown whether the registry has stored it."""
 
     @property
     def status(self) -> CheckStatus:
@@ -264,16 +258,14 @@ class _RunningCheck:
     ) -> None:
         self.account = account
         self.tracker = CheckTracker(in_catalog)
+        # True at the start, and after skipped probes have made the check fail. The status then does
+        # not come from a regular probe of this task. The next regular result therefore replaces it
+        # at once, regardless of the check's thresholds.
         self._is_status_provisional = True
-        """True at the start, and after skipped probes have made the check fail.
-
-        The status then does not come from a regular probe of this task. The next regular result
-        therefore replaces it at once, regardless of the check's thresholds.
-        """
+        # The results in a row that were better (positive) or worse (negative) than the status.
         self._streak = 0
-        """The results in a row that were better (positive) or worse (negative) than the status."""
+        # The start of the current series of skipped probes, or None if the latest probe ran.
         self._skipped_since_s: float | None = None
-        """The start of the current series of skipped probes, or None if the latest probe ran."""
 
         self._probes = probes
         self._slots = slots
@@ -405,8 +397,8 @@ class CheckExchange:
         self.local = LocalChecks(dialer, self.are_results_due.set)
         self._on_failure = on_failure
         self._has_listing = False
+        # The time since which requests have been failing, by their kind of frame.
         self._failing_since_s: dict[int, float] = {}
-        """The time since which requests have been failing, by their kind of frame."""
 
     @property
     def failing_for_s(self) -> float:

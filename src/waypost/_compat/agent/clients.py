@@ -24,8 +24,9 @@ from waypost._server.transport.allowed_addresses import ANYWHERE, Network
 from waypost.errors import Denied
 
 _TOKEN: Final = re.compile(r"[!-~]*")
+
+# The routes that would reveal or end the default token, or remove a whole machine.
 _NEEDS_OWN_TOKEN: Final = ("/v1/acl/", "/v1/agent/leave", "/v1/agent/force-leave")
-"""The routes that would reveal or end the default token, or remove a whole machine."""
 
 
 class ClientPolicy:

@@ -28,13 +28,13 @@ from waypost._compat.agent.sync_state import SyncState
 from waypost._compat.agent.tunnels import NotSent, Tunnels
 from waypost.errors import Unavailable, WaypostError
 
+# How long an unused connection stays open. Its pings cost about one handshake in that time.
 IDLE_S: Final = 60.0
-"""How long an unused connection stays open. Its pings cost about one handshake in that time."""
 
 log = logging.getLogger("waypost.agent")
 
+# The time between two moves away from nodes that lack an API. Each costs a TLS handshake.
 API_SEARCH_S: Final = 5.0
-"""The time between two moves away from nodes that lack an API. Each costs a TLS handshake."""
 
 
 class Link:
@@ -101,8 +101,8 @@ class NeededApis:
     def __init__(self, needed: tuple[str, ...], fail_over: Callable[[], None]) -> None:
         """``fail_over`` makes the agent connect to another node."""
         self.missing: tuple[str, ...] = ()
+        # The message that names the missing APIs and the fix, or "" if none was missing.
         self.problem = ""
-        """The message that names the missing APIs and the fix, or "" if none was missing."""
         self._needed = needed
         self._fail_over = fail_over
         self._logged_problems = set[str]()
@@ -146,17 +146,16 @@ class NodeConnections:
         self.channel = Channel(
             ConnectOptions(addresses=connection_string.addresses, registry=connection_string)
         )
+        # The HTTP connections, or None while the agent is disconnected or its node hangs.
         self.tunnels: Tunnels | None = None
-        """The HTTP connections, or None while the agent is disconnected or its node hangs."""
         self._links: list[Link] = []
         self._sync = sync
         self._on_tunnels_open = on_tunnels_open
 
         # What a tunnel tells the node about the agent.
-        self.own_address = advertise
-        """The address at which other machines reach this one."""
+        self.own_address = advertise  # The address at which other machines reach this one.
+        # The configured value for that address, or "" to derive it from each connection.
         self._advertise = advertise
-        """The configured value for that address, or "" to derive it from each connection."""
         self._connection_string = connection_string
         self._machine = machine
         self._namespace = namespace

@@ -44,21 +44,18 @@ from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost._server.tenants import SharedLimit, account_at, describe, is_address
 from waypost.errors import Overloaded, WaypostError
 
-LEAVE_S: Final = 15.0
-"""How long a request to leave waits, which is enough for a failover and an election."""
-BLOCKING_MAX: Final = 8_192
-"""The number of blocking queries in progress. Each holds a connection to the node."""
-REQUESTS_MAX: Final = 2_048
-"""The number of other requests in progress, which is only reached while an outage holds them."""
-ACCOUNT_S: Final = 0.25
-"""How long a request with a new token waits for its account, which leaves time to use the cache."""
-CROWDED: Final = IDLE_MAX
-"""The number of requests in progress at which an account counts as crowded.
+LEAVE_S: Final = 15.0  # How long a request to leave waits. It covers a failover and an election.
+BLOCKING_MAX: Final = 8_192  # Each blocking query in progress holds a connection to the node.
+REQUESTS_MAX: Final = 2_048  # Other requests in progress. Only an outage holds this many.
 
-That many requests can use up the idle tunnels, so the next one may have to wait for a handshake.
-"""
-_FILES_PER_REQUEST: Final = 2
-"""A request in progress has one connection from its client and one to the node."""
+# How long a request with a new token waits for its account, which leaves time to use the cache.
+ACCOUNT_S: Final = 0.25
+
+# The number of requests in progress at which an account counts as crowded. That many requests can
+# use up the idle tunnels, so the next one may have to wait for a handshake.
+CROWDED: Final = IDLE_MAX
+
+_FILES_PER_REQUEST: Final = 2  # One connection from the client, and one to the node.
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = (
     "accept",
     "x-consul-namespace",

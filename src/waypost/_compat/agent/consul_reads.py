@@ -56,15 +56,17 @@ from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import Unavailable
 
+# The parameters that choose when and where a read is served, but not its subject.
 _MODE_PARAMETERS: Final = ("cached", "consistent", "hash", "index", "max_stale", "stale", "wait")
-"""The parameters that choose when and where a read is served, but not its subject."""
-_INSTANCE_LISTS: Final = ("/v1/catalog/service/", "/v1/health/service/")
-"""The routes that list the instances of one service, whose name follows the prefix."""
 
+# The routes that list the instances of one service, whose name follows the prefix.
+_INSTANCE_LISTS: Final = ("/v1/catalog/service/", "/v1/health/service/")
+
+# The delay between attempts of a blocking query that the cache can serve. It may last minutes.
 POLL_S: Final = 1.0
-"""The delay between attempts of a blocking query that the cache can serve. It may last minutes."""
+
+# The statuses of a refused token. The REST API uses 401 for a token that it does not know.
 _REFUSALS: Final = (401, 403)
-"""The statuses of a refused token. The REST API uses 401 for a token that it does not know."""
 
 
 class _Check(msgspec.Struct, rename="pascal"):
@@ -247,8 +249,8 @@ def _is_critical(instance: _Instance) -> bool:
 
 class _Fetched(msgspec.Struct, frozen=True, gc=False):
     response: BufferedResponse
+    # False if the client should rather get a cached response, provided that there is one.
     is_usable: bool
-    """False if the client should rather get a cached response, provided that there is one."""
 
 
 class _Failure(msgspec.Struct, frozen=True, gc=False):
@@ -256,8 +258,8 @@ class _Failure(msgspec.Struct, frozen=True, gc=False):
 
     reason: str
     unusable_response: BufferedResponse | None = None
+    # True if the node had the request for a while before it failed, as with a blocking query.
     was_held_by_node: bool = False
-    """True if the node had the request for a while before it failed, as with a blocking query."""
 
 
 class ConsulReads:

@@ -48,22 +48,24 @@ from waypost._server.tenants import SharedLimit, account_at
 from waypost._server.transport.tls_listener import listen, listen_on_loopback
 from waypost.errors import Unavailable, WaypostError
 
+# The number of queries in a queue for which clients may wait, whether they are sent yet or not.
 WAITING_MAX: Final = 1_024
-"""The number of queries in a queue for which clients may wait, whether they are sent yet or not."""
+
+# The number of queries that a queue has sent. A node allows 256 slow requests per connection.
 IN_FLIGHT_MAX: Final = 240
-"""The number of queries that a queue has sent. A node allows 256 slow requests per connection."""
 
+# How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s.
 TIMEOUT_S: Final = 4.5
-"""How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s."""
-QUERY_BYTES_MAX: Final = 1_232
-"""The size of a forwarded query, which the cache stores too. It is the usual limit of EDNS."""
-READING_S: Final = 0.02
-"""The CPU time for reading queries in one iteration of the event loop, which suffices for hundreds.
 
-The socket's queue is shared by all clients, so queries must quickly move to per-account queues.
-"""
+# The size of a forwarded query, which the cache stores too. It is the usual limit of EDNS.
+QUERY_BYTES_MAX: Final = 1_232
+
+# The CPU time for reading queries in one iteration of the event loop, which suffices for hundreds.
+# The socket's queue is shared by all clients, so queries must quickly move to per-account queues.
+READING_S: Final = 0.02
+
+# The account of the agent's own queries, which share the queues' limits like one more client.
 _REFRESHES: Final = account_at("")
-"""The account of the agent's own queries, which share the queues' limits like one more client."""
 
 
 class QueryQueue:

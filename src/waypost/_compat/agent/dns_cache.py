@@ -39,17 +39,15 @@ from waypost._server.api.dns.message import (
     write_bad,
 )
 
+# The name of the header that has the digest of a copy. A verbatim entry has no such header.
 _DIGEST: Final = b"digest"
-"""The name of the header that has the digest of a copy. A verbatim entry has no such header."""
 
 
 class Query(msgspec.Struct, frozen=True, gc=False):
-    data: bytes
-    """The message as it is sent to the node."""
+    data: bytes  # The message as it is sent to the node.
     question: Question
     over_tcp: bool
-    account: str
-    """The account of the client's address (see ``tenants``)."""
+    account: str  # The account of the client's address (see `tenants`).
 
 
 class Exchange(msgspec.Struct, frozen=True, gc=False):
@@ -57,8 +55,7 @@ class Exchange(msgspec.Struct, frozen=True, gc=False):
 
     query: Query
     response: AgentReply
-    cached: Entry | None
-    """The entry that the cache had for the query."""
+    cached: Entry | None  # What the cache had for the query.
     node: NodeSnapshot
 
 

@@ -9,13 +9,12 @@ from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import Request
 from waypost._compat.consul.errors import ConsulError
 
-HOLD_S: Final = 5.0
-"""How long requests wait at the start of an outage. The value exceeds the time of an election."""
-RETRY_S: Final = 0.2
-"""The delay before a request is sent again, which avoids flooding a node that rejects it."""
+HOLD_S: Final = 5.0  # How long requests wait at the start of an outage. An election takes less.
+RETRY_S: Final = 0.2  # Avoids flooding a node that rejects a request.
 TRAEFIK_PATH: Final = "/api/v1/traefik"
+
+# The routes of the REST API that an agent forwards, for clients that can have only one URL.
 GATEWAY_PATHS: Final = (TRAEFIK_PATH, "/api/v1/reports")
-"""The routes of the REST API that an agent forwards, for clients that can have only one URL."""
 
 
 def is_ready_for(session: AgentSession, request: Request) -> bool:

@@ -34,11 +34,10 @@ from waypost.errors import CorruptData, Overloaded
 
 _ENTRY_BYTES: Final = 512
 
+# The kinds of requests, in the order in which they are repeated. Each needs the ones before it. A
+# "status" is an update of a TTL check. A logout is last, because it ends the token of the others.
 Kind = Literal["service", "check", "maintenance", "status", "logout"]
-"""The kinds of requests, in the order in which they are repeated. Each needs the ones before it.
 
-A "status" is an update of a TTL check. A logout is last, because it ends the token of the others.
-"""
 KIND_ORDER: Final = {kind: at for at, kind in enumerate(get_args(Kind))}
 _KINDS_BY_PATH: Final[dict[str, Kind]] = {
     "service/deregister": "service",
@@ -51,36 +50,32 @@ _KINDS_BY_PATH: Final[dict[str, Kind]] = {
 }
 
 FILE: Final = "registrations"
-BYTES_MAX: Final = 16 << 20
-"""The maximum size of the journal. One tenant may use half, or about 10,000 registrations."""
+BYTES_MAX: Final = 16 << 20  # One tenant may use half, or about 10,000 registrations.
 
-_Key = tuple[Kind, str, str]
-"""The kind and id of an entry's subject, and its token."""
+_Key = tuple[Kind, str, str]  # The kind and id of an entry's subject, and its token.
 
 
 class Entry(msgspec.Struct):
     """A request that changes one service, check or maintenance flag, or ends a token."""
 
     kind: Kind
+    # The id of the service or check, "" for the machine's maintenance flag, or a token's hash.
     id: str
-    """The id of the service or check, "" for the machine's maintenance flag, or a token's hash."""
     request: Request
+    # True if the request deregisters its subject, or ends its maintenance.
     is_removal: bool = False
-    """True if the request deregisters its subject, or ends its maintenance."""
+    # True if the request removes a check that was registered together with its service.
     is_inline: bool = False
-    """True if the request removes a check that was registered together with its service."""
-    account: str = ""
-    """The identity or client address whose share of the journal this entry uses."""
+    account: str = ""  # The identity or client address whose share of the journal this entry uses.
     is_pending: bool = True
-    attempts: int = 0
-    """The number of times that the request has failed with an error that may be temporary."""
+    attempts: int = 0  # Those that have failed with an error that may be temporary.
+    # The hash of the agent's default token, if the request failed because it had expired.
     expired_hash: bytes = b""
-    """The hash of the agent's default token, if the request failed because it had expired."""
     arrived_s: float = msgspec.field(default_factory=time.monotonic)
+    # The position of the request's arrival in the journal's sequence of events.
     arrival_position: int = msgspec.field(default=0, name="position")
-    """The position of the request's arrival in the journal's sequence of events."""
+    # The position of the registry's confirmation, or 0 if this process has received none.
     confirmation_position: int = msgspec.field(default=0, name="confirmed")
-    """The position of the registry's confirmation, or 0 if this process has received none."""
 
     @property
     def key(self) -> tuple[Kind, str, str]:
@@ -206,23 +201,24 @@ class Journal:
         """Load the journal from ``data_dir``, or keep it in memory if that is None."""
         # The entries and their indexes. ``_insert`` and ``drop`` keep them in step.
         self._entries: dict[_Key, Entry] = {}
+        # The entries about each subject by token, in order of arrival.
         self._by_subject: dict[tuple[Kind, str], dict[str, Entry]] = {}
-        """The entries about each subject by token, in order of arrival."""
         self.pending_by_token: dict[str, dict[_Key, Entry]] = {}
         self._sizes = SharedLimit(BYTES_MAX)
 
         # The order of events.
         self._positions = itertools.count(1)
+        # The position at which loading ended. Entries before it are from an earlier process.
         self._load_position = 0
-        """The position at which loading ended. Entries before it are from an earlier process."""
+        # The position of each tenant's latest confirmation that may have added a check.
         self._last_confirmed_by_tenant: dict[str, int] = {}
-        """The position of each tenant's latest confirmation that may have added a check."""
 
         # The file, and what it stores besides the entries.
+
+        # The id of the agent's latest session. It begins with the registry's id.
         self._session: str = ""
-        """The id of the agent's latest session. It begins with the registry's id."""
+        # The agent's namespace when the entries arrived, or None if it is not known yet.
         self._namespace: str | None = None
-        """The agent's namespace when the entries arrived, or None if it is not known yet."""
         self._file = None if data_dir is None else data_dir / FILE
         self._is_saved = False
         self._saving = asyncio.Lock()

@@ -35,39 +35,42 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import account_at, in_turns, is_address
 from waypost.errors import WaypostError
 
+# How long to wait for the node if a cached response exists. Some clients give up after 1 s.
 STALE_AFTER_S: Final = 0.5
-"""How long to wait for the node if a cached response exists. Some clients give up after 1 s."""
-LATE_S: Final = 5.0
-"""The timeout of a request that no client waits for.
 
-It need not be shorter, because the agent fails over from a node that hangs before this time.
-"""
+# The timeout of a request that no client waits for. It need not be shorter, because the agent fails
+# over from a node that hangs before this time.
+LATE_S: Final = 5.0
+
+# How long after an outage the catalog may lack providers. They reconnect within a few seconds.
 SETTLE_S: Final = 10.0
-"""How long after an outage the catalog may lack providers. They reconnect within a few seconds."""
-SAVE_S: Final = 1.0
-"""How often the cache is saved, if it has changed."""
+
+SAVE_S: Final = 1.0  # How often a changed cache is saved.
 
 log = logging.getLogger("waypost.agent")
 
+# How often the cache is checked for outdated entries. The agent learns of changes from the
+# responses to its heartbeats, which have the same interval.
 TICK_S: Final = 1.0
-"""How often the cache is checked for outdated entries.
 
-The agent learns of changes from the responses to its heartbeats, which have the same interval.
-"""
+# After a failover, all agents of a node refresh all of their entries.
 REFRESHES_PER_TICK: Final = 5
-"""The limit on refreshes. After a failover, all agents of a node refresh all of their entries."""
-REFRESH_BYTES_PER_S: Final = 512 << 10
-"""The limit on refreshed data, so that a large service that changes constantly costs little."""
+
+REFRESH_BYTES_PER_S: Final = 512 << 10  # A large service that changes constantly must cost little.
+
+# The delay before a failed refresh is repeated, so that other entries get their turn meanwhile.
 RETRY_TICKS: Final = 3
-"""The delay before a failed refresh is repeated, so that other entries get their turn meanwhile."""
+
+# The age at which any entry is refreshed, because the change counters cover only services.
 AGE_S_MAX: Final = 300.0
-"""The age at which any entry is refreshed, because the change counters cover only services."""
-SCAN_S: Final = 10.0
-"""How often the ages of the entries are checked. It is short compared with ``AGE_S_MAX``."""
+
+SCAN_S: Final = 10.0  # How often ages are checked. It is short compared with `AGE_S_MAX`.
+
+# How long an entry stays without a request. A connection pool can run for days on one lookup.
 UNUSED_S: Final = 7 * 86_400.0
-"""How long an entry stays without a request. A connection pool can run for days on one lookup."""
+
+# An account that stands for all clients without a token, whatever their address.
 _ANY_ADDRESS: Final = account_at("")
-"""An account that stands for all clients without a token, whatever their address."""
 
 Refresh = Callable[[Entry], Awaitable[None]]
 
@@ -78,20 +81,19 @@ class NodeSnapshot(msgspec.Struct, frozen=True, gc=False):
     These values can change while the request is in flight, and would then not fit the response.
     """
 
-    cluster: str
-    """The id of the registry, which a restore from a backup changes."""
+    cluster: str  # The id of the registry, which a restore from a backup changes.
+    # How often each service had changed. A new entry records its values as `Entry.stamp`.
     change_counters: bytes
-    """How often each service had changed. A new entry records its values as ``Entry.stamp``."""
+    # False if the node may lag behind the cluster, and so may lack a new token or grant.
     is_up_to_date: bool
-    """False if the node may lag behind the cluster, and so may lack a new token or grant."""
 
 
 class Lookups:
     def __init__(self, cache: Cache, session: AgentSession) -> None:
         self.cache = cache
         self._session = session
+        # The requests that continue although their clients got a cached response.
         self._late: dict[Key, asyncio.Task[Any]] = {}
-        """The requests that continue although their clients got a cached response."""
 
     def find(self, key: Key) -> Entry | None:
         self.honor_revocation()

@@ -34,15 +34,17 @@ from waypost._compat.agent.reporter import Reporter
 from waypost._compat.agent.sync_state import Phase, SyncState
 from waypost._server.tenants import in_turns
 
+# The space for confirmed removals, which fits about 400. Containers rarely reuse their ids.
 REMOVALS_BYTES_MAX: Final = 256 << 10
-"""The space for confirmed removals, which fits about 400. Containers rarely reuse their ids."""
 
-LISTED_BYTES_PER_S: Final = 4 << 20
-"""The maximum rate of listings, which bounds a node's work if checks change constantly."""
+LISTED_BYTES_PER_S: Final = 4 << 20  # Bounds a node's work if checks change constantly.
+
+# The maximum rate of comparing journal entries with listings. It takes a tenth of a core.
 RECONCILED_PER_S: Final = 50_000
-"""The maximum rate of comparing journal entries with listings. It takes a tenth of a core."""
+
+# How long pending registrations keep the agent out of sync. Hundreds are sent in this time.
 CATCH_UP_S: Final = 2.0
-"""How long pending registrations keep the agent out of sync. Hundreds are sent in this time."""
+
 _CATCHING_UP: Final = "The agent is sending its registrations to the registry."
 
 

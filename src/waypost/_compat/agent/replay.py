@@ -37,22 +37,21 @@ from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.agent")
 
+# The maximum number of attempts for a pending request that fails with status 500. That status
+# covers temporary and permanent errors, and the token's later requests wait meanwhile.
 ATTEMPTS_MAX: Final = 5
-"""The maximum number of attempts for a pending request that fails with status 500.
 
-That status covers temporary and permanent errors, and the token's later requests wait meanwhile.
-"""
+# The minimum delay before another attempt. Attempts follow heartbeats, which are 1 s apart, so this
+# delay is over in time for the next one.
 RETRY_S: Final = 0.9
-"""The minimum delay before another attempt.
 
-Attempts follow heartbeats, which are 1 s apart, so this delay is over in time for the next one.
-"""
+# The number of requests after which the turns are assigned again, to include new requests.
 ROUND_MAX: Final = 64
-"""The number of requests after which the turns are assigned again, to include new requests."""
-LOGGED_MAX: Final = 10
-"""The number of rejections that are logged per minute, enough to show their causes."""
+
+LOGGED_MAX: Final = 10  # Rejections per minute, which are enough to show their causes.
+
+# How long to wait for the node to name a token's account. This allows several round trips.
 _LOOKUP_S: Final = 0.1
-"""How long to wait for the node to name a token's account. This allows several round trips."""
 
 
 def requests_to_send(
@@ -113,20 +112,18 @@ def _sendable_by_token(
 class _Outcome(enum.Enum):
     """What follows from an attempt to send a request."""
 
+    # The request is confirmed or dropped, or is set aside until the default token is replaced.
     DONE = enum.auto()
-    """The request is confirmed or dropped, or is set aside until the default token is replaced."""
     RETRY_AFTER_LISTING = enum.auto()
-    """The request is sent again after the next listing."""
-    RETRY_AFTER_DELAY = enum.auto()
-    """The request is sent again after the first listing that follows ``RETRY_S``."""
+    RETRY_AFTER_DELAY = enum.auto()  # After the first listing that follows `RETRY_S`.
 
 
 class _Hold(msgspec.Struct, frozen=True):
     """The wait of a token's requests after an attempt that must be repeated."""
 
     until_s: float
+    # The journal's position after the attempt. The next attempt needs a listing from after it.
     position: int
-    """The journal's position after the attempt. The next attempt needs a listing from after it."""
 
     def is_over(self, now_s: float, listing_position: int) -> bool:
         return now_s >= self.until_s and listing_position >= self.position
@@ -148,8 +145,7 @@ class Replay:
         self._on_progress = on_progress
         self._is_due = asyncio.Event()
         self._listed = AgentEntries(instances=[], ttls_ms={}, probed={})
-        self._listing_position = 0
-        """The position of that listing, or 0 before the first listing."""
+        self._listing_position = 0  # The position of that listing, or 0 before the first listing.
         self._held: dict[str, _Hold] = {}
         self._rejections = LogLimit(LOGGED_MAX, 60)
 

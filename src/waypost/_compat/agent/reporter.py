@@ -39,31 +39,30 @@ from waypost.errors import (
     WaypostError,
 )
 
+# How long a leaving agent waits for the writes that it has already forwarded. Most writes are
+# committed much sooner. The limit is for a transaction that blocks.
 LAST_WRITES_S: Final = 5.0
-"""How long a leaving agent waits for the writes that it has already forwarded.
 
-Most writes are committed much sooner. The limit is for a transaction that blocks.
-"""
 LEAVING: Final = "The agent is leaving."
 
 log = logging.getLogger("waypost.agent")
 
-REPORT_S: Final = 1.0
-"""The time between reports, which is a sixth of the session's TTL."""
-REPORT_TIMEOUT_S: Final = 2.0
-"""The timeout for a report, after which the session's TTL leaves time for another one."""
-BATCH_S: Final = 0.02
-"""The minimum time between reports or batches of check results, so that changes can share one."""
-REOPENING_DELAY_S: Final = 2.0
-"""For how long after an interruption the reports may say that failed checks are unsent.
+REPORT_S: Final = 1.0  # The time between reports, which is a sixth of the session's TTL.
+REPORT_TIMEOUT_S: Final = 2.0  # The session's TTL then leaves time for another report.
 
-The node does not reopen an expired session while they say so. Sending the results of the checks
-normally takes less than this time.
-"""
+# The minimum time between reports or batches of check results, so that changes can share one.
+BATCH_S: Final = 0.02
+
+# For how long after an interruption the reports may say that failed checks are unsent. The node
+# does not reopen an expired session while they say so. Sending the results of the checks normally
+# takes less than this time.
+REOPENING_DELAY_S: Final = 2.0
+
+# How long the requests about checks may fail before the reports name the failed checks.
 LOST_CHECKS_S: Final = 30.0
-"""How long the requests about checks may fail before the reports name the failed checks."""
+
+# How long the requests about checks may fail before the agent tries another node.
 _OTHER_NODE_S: Final = LOST_CHECKS_S / 3
-"""How long the requests about checks may fail before the agent tries another node."""
 
 
 class Departure:
@@ -119,29 +118,27 @@ class Reporter:
 
         # What the reports say, and when the next one is sent.
         self._machine = machine
-        self._key = key
-        """The secret from which the registry derives the agent's id."""
+        self._key = key  # The secret from which the registry derives the agent's id.
+        # A random value by which the registry tells the agent's processes apart.
         self._process_id = secrets.token_hex(8)
-        """A random value by which the registry tells the agent's processes apart."""
+        # The id of the latest registry that has accepted a report from this process.
         self._accepted_by = ""
-        """The id of the latest registry that has accepted a report from this process."""
         self._delay_reopening_until_s = 0.0
         self._is_report_due = asyncio.Event()
 
         # The outcome of the reports.
-        self.is_session_open = False
-        """Whether the latest report has succeeded, and the agent is neither cut off nor leaving."""
-        self.refusal: WaypostError | None = None
-        """The reason why the registry rejects this agent, unless it is an expired login."""
-        self.response: agent_wire.AgentState | None = None
-        self.response_position = 0
-        """The journal's position when that report was sent.
 
-        The response reflects all registrations that the registry had confirmed by then.
-        """
+        # Whether the latest report has succeeded, and the agent is neither cut off nor leaving.
+        self.is_session_open = False
+        # The reason why the registry rejects this agent, unless it is an expired login.
+        self.refusal: WaypostError | None = None
+        self.response: agent_wire.AgentState | None = None
+        # The journal's position when that report was sent. The response reflects all registrations
+        # that the registry had confirmed by then.
+        self.response_position = 0
         self.has_new_response = asyncio.Event()
+        # The counters from the latest response, which advance when services change.
         self.change_counters = b""
-        """The counters from the latest response, which advance when services change."""
 
     @property
     def is_node_up_to_date(self) -> bool:

@@ -57,8 +57,7 @@ class AgentSession:
     ) -> None:
         self.name = name
         self.namespace = namespace
-        self.default_token = default_token
-        """The function that returns the token for the clients that send none."""
+        self.default_token = default_token  # Returns the token for the clients that send none.
         self.sync = SyncState()
         self.departure = Departure()
         self._journal = journal
@@ -74,8 +73,8 @@ class AgentSession:
             on_tunnels_open=self._on_tunnels_open,
         )
         self._channel = self.connections.channel
+        # The connection for sending check results and for looking up accounts.
         self._small_requests = self.connections.new_link()
-        """The connection for sending check results and for looking up accounts."""
 
         self.apis = NeededApis(needed_apis, fail_over=self._channel.leave)
         self._checks = CheckExchange(dialer, self._log_check_failure)

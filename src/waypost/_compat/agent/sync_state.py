@@ -6,12 +6,12 @@ import time
 
 
 class Phase(enum.Enum):
+    # The registry may lack registrations, and the agent does not know which ones.
     OUT_OF_SYNC = enum.auto()
-    """The registry may lack registrations, and the agent does not know which ones."""
+    # The agent has found out which registrations the registry lacks, and is sending them.
     CATCHING_UP = enum.auto()
-    """The agent has found out which registrations the registry lacks, and is sending them."""
+    # The agent has sent those registrations, or has stopped waiting for the slow ones.
     IN_SYNC = enum.auto()
-    """The agent has sent those registrations, or has stopped waiting for the slow ones."""
 
 
 class SyncState:
@@ -23,13 +23,11 @@ class SyncState:
 
     def __init__(self) -> None:
         self.phase = Phase.OUT_OF_SYNC
+        # The explanation that users get while the agent is not in sync.
         self.reason = "The agent has not reached the registry yet."
-        """The explanation that users get while the agent is not in sync."""
-        self.lost_at_s = time.monotonic()
-        """The time at which the agent started or was last in sync."""
+        self.lost_at_s = time.monotonic()  # When the agent started, or was last in sync.
         self.catching_up_since_s = -math.inf
-        self.synced_at_s = -math.inf
-        """The time at which the latest outage ended."""
+        self.synced_at_s = -math.inf  # When the latest outage ended.
 
     def lose(self, reason: str) -> None:
         if self.phase is Phase.IN_SYNC:

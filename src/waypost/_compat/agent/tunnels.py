@@ -47,35 +47,37 @@ from waypost.errors import (
     repr_without,
 )
 
-IDLE_MAX: Final = 8
-"""The maximum number of unused connections that stay open. Each costs memory on both sides."""
+IDLE_MAX: Final = 8  # Each unused connection costs memory on both sides.
+
+# How long an unused connection may be reused. The node closes it after about twice this time.
 IDLE_S: Final = 300.0
-"""How long an unused connection may be reused. The node closes it after about twice this time."""
-OPENING_MAX: Final = 16
-"""The maximum number of concurrent handshakes, so that a burst leaves time for other requests."""
+
+OPENING_MAX: Final = 16  # Concurrent handshakes. A burst must leave time for other requests.
+
+# How long a write may continue after a switch to another node. A commit takes milliseconds.
 FINISH_S: Final = 2.0
-"""How long a write may continue after a switch to another node. A commit takes milliseconds."""
+
+# The total size of the responses that are arriving for one tenant. It equals the limit on the
+# responses that the tenant's clients have not read yet.
 RECEIVED_BYTES_MAX: Final = UNREAD_BYTES_MAX
-"""The total size of the responses that are arriving for one tenant.
 
-It equals the limit on the responses that the tenant's clients have not read yet.
-"""
+# The account of the agent's own requests, which repeat registrations and refresh the cache. One
+# loop sends these requests for all tenants, so it must not wait in the queue of a busy tenant.
 BACKGROUND: Final = ""
-"""The account of the agent's own requests, which repeat registrations and refresh the cache.
 
-One loop sends these requests for all tenants, so it must not wait in the queue of a busy tenant.
-"""
-USE_DEFAULT_TOKEN: Final = ""
-"""The value of ``Request.token`` that makes the agent send its default token."""
+USE_DEFAULT_TOKEN: Final = ""  # As `Request.token`, makes the agent send its default token.
+
+# A token that stands for no token, and not for the default token. The value is Consul's.
 NO_TOKEN: Final = "anonymous"
-"""A token that stands for no token, and not for the default token. The value is Consul's."""
+
 _NO_FINGERPRINT: Final = (
     "The agent has no TLS to its node, so it does not pass on this token. Restart the agent with "
     "a connection string from 'waypost allow', including its '#FINGERPRINT'."
 )
 _Api = Literal["consul", "xds"]
+
+# The headers of a response that the agent's HTTP server writes itself.
 _OWN_HEADERS: Final = (b"content-length", b"date")
-"""The headers of a response that the agent's HTTP server writes itself."""
 
 
 class NotSent(Unavailable):
@@ -84,17 +86,13 @@ class NotSent(Unavailable):
 
 class Request(msgspec.Struct, frozen=True):
     method: str
-    target: bytes
-    """The percent-encoded path and query."""
-    token: str = USE_DEFAULT_TOKEN
-    """The client's token, ``USE_DEFAULT_TOKEN`` or ``NO_TOKEN``."""
+    target: bytes  # The percent-encoded path and query.
+    token: str = USE_DEFAULT_TOKEN  # The client's token, `USE_DEFAULT_TOKEN` or `NO_TOKEN`.
     body: bytes = b""
     headers: Headers = []
+    # The account to use until a node has confirmed the token. It is the account of the client's
+    # address, or that of a valid JWT in a login request.
     sender: str = ""
-    """The account to use until a node has confirmed the token.
-
-    It is the account of the client's address, or that of a valid JWT in a login request.
-    """
 
     __repr__ = repr_without("token", "body")
 
@@ -122,8 +120,8 @@ class Tunnels:
         self._fingerprint = fingerprint
         self._hello = hello
         self._idle: list[_Tunnel] = []
+        # The connections in use. The value is True if one is waiting for the result of a write.
         self._busy: dict[_Tunnel, bool] = {}
-        """The connections in use. The value is True if one is waiting for the result of a write."""
         self._opening = Slots(SharedLimit(OPENING_MAX))
         self._received = SharedLimit(per_tenant=RECEIVED_BYTES_MAX)
         self._is_closed = False
@@ -241,19 +239,17 @@ class _Tunnel(asyncio.Protocol):
     """One connection, which exchanges one native frame and then HTTP messages."""
 
     def __init__(self, received: SharedLimit) -> None:
-        self.is_private = False
-        """Whether the connection has TLS, or stays on this machine."""
+        self.is_private = False  # Whether the connection has TLS, or stays on this machine.
         self.account = ""
+        # The bytes of the responses in transit on all tunnels, by account.
         self._received = received
-        """The bytes of the responses in transit on all tunnels, by account."""
-        self._counted = 0
-        """The bytes that this tunnel's current response has added to ``_received``."""
+        self._counted = 0  # The bytes that this tunnel's current response has added to `_received`.
+        # The first frame. The tunnel is reused only while the agent would send the same one.
         self.hello: agent_wire.AgentTunnel | None = None
-        """The first frame. The tunnel is reused only while the agent would send the same one."""
         self.used_s = 0.0
         self._transport: asyncio.Transport | None = None
+        # The parser for the response to the first frame, or None once HTTP has begun.
         self._frames: FrameReader | None = FrameReader(HANDSHAKE_BYTES_MAX)
-        """The parser for the response to the first frame, or None once HTTP has begun."""
         self._reader = ResponseReader()
         self._response: asyncio.Future[BufferedResponse] | None = None
         self._head: Http1Response | None = None

@@ -42,22 +42,23 @@ from waypost._compat.xds.tunnel import Opening, Status, Tunnel
 from waypost._server.indexes import add_count
 from waypost._server.runtime.chunking import cooperatively
 
+# Per entry. A service has four, and more for other spellings of its name.
 RESOURCES_MAX: Final = 64
-"""The most resources in an entry. A service has four, and more for other spellings of its name."""
+
+# The entries that one stream can follow. Few programs call more services.
 FOLLOWED_MAX: Final = 256
-"""The most entries that one stream can follow. Few programs call more services."""
+
+# How long after a response on a stream the agent assumes that the followed entry is current. The
+# node pushes a change on the stream at once, but the service's change counter arrives only with the
+# node's next periodic report. A counter that advances this soon after a response is therefore taken
+# to be about that response.
 PUSHED_S: Final = 3.0
-"""How long after a response on a stream the agent assumes that the followed entry is current.
 
-The node pushes a change on the stream at once, but the service's change counter arrives only with
-the node's next periodic report. A counter that advances this soon after a response is therefore
-taken to be about that response.
-"""
-_OUTDATED: Final = b""
-"""A stamp that makes the agent call ``refresh`` for the entry."""
+_OUTDATED: Final = b""  # A stamp that makes the agent call `refresh` for the entry.
 
+# Serialized `Any` messages by type and name, least recently received first.
 Resources = dict[tuple[Kind, str], bytes]
-"""Serialized ``Any`` messages by type and name, least recently received first."""
+
 _decode = msgspec.msgpack.Decoder(Resources).decode
 
 
@@ -65,8 +66,7 @@ class _Contents(NamedTuple):
     """The resources of an entry, with the node's version of them."""
 
     resources: Resources
-    version: str
-    """The registry's cluster id and its revision, as in ``CLUSTER.REVISION``."""
+    version: str  # The registry's cluster id and its revision, as in `CLUSTER.REVISION`.
 
 
 class XdsCache:
@@ -319,8 +319,8 @@ class _DeltaFetch:
     def __init__(self, tunnel: Tunnel, cached: Resources) -> None:
         self._tunnel = tunnel
         self._resources = dict(cached)
+        # The resources that the node has neither sent nor reported as removed.
         self._pending = set(cached)
-        """The resources that the node has neither sent nor reported as removed."""
         self._version = ""
 
     async def run(self, node: Message) -> _Contents | Status:

@@ -39,16 +39,16 @@ from waypost.errors import Unavailable
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 
+# How often a stream checks for a new default token. The agent reads that file every second.
 TOKEN_S: Final = 1.0
-"""How often a stream checks for a new default token. The agent reads that file every second."""
-OPEN_S: Final = 2.0
-"""The timeout for opening a stream that the cache could serve instead.
 
-The agent's own connection can be healthy while that of one stream hangs, and gRPC concludes after
-15 s without a response that a service does not exist.
-"""
+# The timeout for opening a stream that the cache could serve instead. The agent's own connection
+# can be healthy while that of one stream hangs, and gRPC concludes after 15 s without a response
+# that a service does not exist.
+OPEN_S: Final = 2.0
+
+# For any other stream. It is the interval between two pings.
 UNCACHED_OPEN_S: Final = frames.PING_S
-"""The timeout for opening any other stream, which is as long as the interval between two pings."""
 
 
 class ClientStream:
@@ -58,15 +58,13 @@ class ClientStream:
         self.context = context
         self.method = method
         self.client_info = client_info
+        # The agent caches only the responses of the state-of-the-world method.
         self.is_cacheable = method == f"{SERVICE}/StreamAggregatedResources"
-        """True for the state-of-the-world method, the only one whose responses the agent caches."""
+        # True if the client sends reports on this stream, instead of subscribing to resources.
         self.carries_reports = not method.startswith(SERVICE)
-        """True if the client sends reports on this stream, instead of subscribing to resources."""
+        # The namespace that the client has selected in its first request, or "" if it has none. The
+        # value is None until that request is read, and stays None if the stream is not cacheable.
         self.namespace: str | None = None
-        """The namespace that the client has selected in its first request, or "" if it has none.
-
-        The value is None until that request is read, and stays None if the stream is not cacheable.
-        """
         self._peeked: bytes | None = None
 
     @property
@@ -112,8 +110,8 @@ class CacheFallback:
         self._cache = cache
         self._client = client
         self._token = token
+        # The names of the resources that the client has received and is still subscribed to.
         self._sent: dict[Kind, set[str]] = {}
-        """The names of the resources that the client has received and is still subscribed to."""
 
     @property
     def is_untried(self) -> bool:
@@ -200,8 +198,8 @@ class StreamRelay:
         self._fallback = CacheFallback(cache, client, request.token)
         self._opened_with_token = token_for_node(session, request.token)
         self._opened_in_namespace = session.namespace.name
+        # The cache entries that this stream's responses keep current.
         self._followed: set[Key] = set()
-        """The cache entries that this stream's responses keep current."""
 
     # Opening the stream
 

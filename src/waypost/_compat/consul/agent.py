@@ -46,8 +46,8 @@ class Agent:
         guessed_node = self._this_server if call.is_local else call.client_address
         self.node = named_node(call) or guessed_node
         self.namespace = call.namespace
+        # True if the client is Nomad, and may manage the jobs' services on this node.
         self.is_nomad = is_nomad_of(self.node)
-        """True if the client is Nomad, and may manage the jobs' services on this node."""
         self._servers = call.state.servers()
         self._server_hosts = hosts_of(tuple(self._servers))
         self.is_server = self.node in self._server_hosts

@@ -37,15 +37,19 @@ from waypost._server.catalog.tables.services import key_of
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Record
 
+# The Consul version that this API emulates. Clients use it to detect supported features.
 CONSUL_VERSION: Final = "1.16.4"
-"""The Consul version that this API emulates. Clients use it to detect supported features."""
+
 _PROXY_HEADERS: Final = frozenset(("forwarded", "x-forwarded-for"))
+
+# The values of a member's `Status` in Serf, Consul's gossip library.
 _MEMBER_ALIVE: Final = 1
 _MEMBER_FAILED: Final = 4
-"""The values of a member's ``Status`` in Serf, Consul's gossip library."""
+
 _BUILD_DATE: Final = "1970-01-01T00:00:00Z"
+
+# `_worst` relies on the order, from best to worst.
 _HTTP_STATUSES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
-"""The HTTP status for each health status. ``_worst`` relies on the order, from best to worst."""
 
 
 async def self_(call: Call) -> BufferedResponse:
@@ -162,8 +166,8 @@ class _OriginalChecks:
         self._call = call
         self._view = view
         self._node = node
+        # The result of `original_check` for each check id that has been looked up.
         self._originals: dict[str, CheckState | None] = {}
-        """The result of ``original_check`` for each check id that has been looked up."""
 
     def render(self, record: Record) -> list[dict[str, Any]]:
         """Render an instance's checks, except those whose original belongs to another instance."""

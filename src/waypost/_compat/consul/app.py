@@ -39,8 +39,9 @@ from waypost.errors import Overloaded, Unauthenticated, WaypostError
 DATACENTER: Final = "dc1"
 PREFIX: Final = "/v1/"
 _HEALTH_PREFIX: Final = PREFIX + "health/service/"
-_BLOCKS: Final = re.compile(rb"(^|&)index=[1-9]")
-"""Matches the query string of a blocking query."""
+_BLOCKS: Final = re.compile(rb"(^|&)index=[1-9]")  # Matches the query string of a blocking query.
+
+# The query strings that `at_once` serves, and whether each selects only passing instances.
 _PLAIN: Final = {
     b"": False,
     b"passing": True,
@@ -48,7 +49,6 @@ _PLAIN: Final = {
     b"passing=1": True,
     b"passing=true": True,
 }
-"""The query strings that ``at_once`` serves, and whether each selects only passing instances."""
 
 
 class ConsulApi(HttpApi[Route[Handler]]):

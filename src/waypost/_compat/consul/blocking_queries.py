@@ -42,37 +42,28 @@ from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost._server.tenants import SharedLimit
 from waypost.model import Revision
 
+# The lowest timed index. Smaller indexes are catalog revisions. The value is well below 2**53, so
+# that JavaScript clients can represent timed indexes exactly.
 TIMED: Final = 1 << 50
-"""The lowest timed index. Smaller indexes are catalog revisions.
 
-The value is well below 2**53, so that JavaScript clients can represent timed indexes exactly.
-"""
+# The maximum wait for a query whose index is higher than any revision in the cluster. Clients send
+# such indexes after the cluster is restored from a backup. A short wait gives the client a valid
+# index quickly. Without any wait, a client that keeps sending its old index would poll in a tight
+# loop.
 AHEAD_S: Final = 2.0
-"""The maximum wait for a query whose index is higher than any revision in the cluster.
 
-Clients send such indexes after the cluster is restored from a backup. A short wait gives the client
-a valid index quickly. Without any wait, a client that keeps sending its old index would poll in a
-tight loop.
-"""
+# As in Consul, a wait is extended by a random part of up to 1/16, so that clients don't all time
+# out together.
 JITTER: Final = 16
-"""The divisor for the random jitter that is added to each wait.
 
-As in Consul, a wait is extended by up to 1/16 so that clients don't all time out together.
-"""
+# The maximum number of queries per node that may block for their full wait time. To limit memory
+# use, additional queries block for at most `CROWDED_WAIT_S`. So do the queries of a tenant that has
+# used up its share of this limit.
 WAITING_MAX: Final = 20_000
-"""The maximum number of queries per node that may block for their full wait time.
 
-To limit memory use, additional queries block for at most ``CROWDED_WAIT_S``. So do the queries of a
-tenant that has used up its share of this limit.
-"""
-CROWDED_WAIT_S: Final = 1.0
-"""The maximum wait once ``WAITING_MAX`` queries are already blocked.
+CROWDED_WAIT_S: Final = 1.0  # Those clients effectively fall back to polling once per second.
 
-The additional clients effectively fall back to polling once per second.
-"""
-
-Wake = Callable[[], None]
-"""A callback that makes one waiting query check its topic again."""
+Wake = Callable[[], None]  # A callback that makes one waiting query check its topic again.
 
 
 class Topic(Protocol):

@@ -24,23 +24,26 @@ from waypost._base.protocol.field_limits import validate_json_size
 from waypost._compat.consul.errors import ConsulError
 from waypost.model._limits import ITEMS_MAX
 
+# The largest value of Consul's indexes and flags, which are unsigned 64-bit integers.
 UINT64_MAX: Final = 2**64 - 1
-"""The largest value of Consul's indexes and flags, which are unsigned 64-bit integers."""
-ALIASES: Final = {"args": "scriptargs"}
-"""Alternative field names, each with the name that the forms use."""
-Span = str | int | float
-"""A duration in JSON, which is a Go duration string or a number of nanoseconds."""
-_Normalizer = Callable[[Any], Any]
-"""A function that normalizes the field names in a JSON value and drops its nulls."""
-_UNKNOWN_FIELD: Final = ""
-"""The normalized name of all unknown fields. No form has such a field, so msgspec ignores it."""
-_LAYOUTS_MAX: Final = 64
-"""The most layouts that are cached for one form. Each client library needs a few."""
-_LAYOUT_CHARS_MAX: Final = 1_024
-"""The longest list of field names whose layout is cached, measured by the length of its ``repr``.
 
-This limits both the length and the number of the names. The largest form needs about 600.
-"""
+# Alternative field names, each with the name that the forms use.
+ALIASES: Final = {"args": "scriptargs"}
+
+# A duration in JSON, which is a Go duration string or a number of nanoseconds.
+Span = str | int | float
+
+# A function that normalizes the field names in a JSON value and drops its nulls.
+_Normalizer = Callable[[Any], Any]
+
+# The normalized name of all unknown fields. No form has such a field, so msgspec ignores it.
+_UNKNOWN_FIELD: Final = ""
+
+_LAYOUTS_MAX: Final = 64  # Cached per form. Each client library needs a few.
+
+# The longest list of field names whose layout is cached, measured by the length of its `repr`. This
+# limits both the length and the number of the names. The largest form needs about 600.
+_LAYOUT_CHARS_MAX: Final = 1_024
 
 
 def decode[T](content: bytes, form: type[T], prefix: str = "Request decode failed") -> T:
@@ -139,10 +142,9 @@ class _Layout(NamedTuple):
     ``["name", _UNKNOWN_FIELD, "check"]``, and ``nested`` has only the field "check".
     """
 
-    names: list[str]
-    """The normalized name for each name that the client has sent."""
+    names: list[str]  # The normalized name for each name that the client has sent.
+    # The fields whose values must be normalized too, each with its function.
     nested: list[tuple[str, _Normalizer]]
-    """The fields whose values must be normalized too, each with its function."""
 
 
 class _FormNormalizer:
@@ -156,8 +158,8 @@ class _FormNormalizer:
         self._normalizers = {
             field.name: _normalizer_for_field(field) for field in structs.fields(form)
         }
+        # The field that each normalized name or alias sets.
         self._fields = {name: name for name in self._normalizers}
-        """The field that each normalized name or alias sets."""
         for alias, name in ALIASES.items():
             if name in self._normalizers:
                 self._fields[alias] = name

@@ -48,20 +48,20 @@ from waypost.errors import (
 from waypost.model import PLAIN_QUERY, Revision, ServiceName
 
 JSON: Final = b"application/json"
+
+# The time for which a leader still reports itself as leader after its last quorum contact. After
+# this time, another node may have been elected, and a Consul leader would have stepped down.
 LEADER_AGE_MS_MAX: Final = 500
-"""The time for which a leader still reports itself as leader after its last quorum contact.
 
-After this time, another node may have been elected, and a Consul leader would have stepped down.
-"""
+# The maximum data age reported in response headers. Clients convert the age to nanoseconds in a
+# 64-bit integer, which a larger value could overflow.
 AGE_S_MAX: Final = 365 * 24 * 3600
-"""The maximum data age reported in response headers.
 
-Clients convert the age to nanoseconds in a 64-bit integer, which a larger value could overflow.
-"""
 _MISSING: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
+# A function that builds the JSON body of a response, in parts.
 Build = Callable[[], Awaitable[list[bytes]]]
-"""A function that builds the JSON body of a response, in parts."""
+
 encode_json: Final = msgspec.json.Encoder().encode
 decode_json: Final = msgspec.json.Decoder().decode
 
@@ -72,8 +72,7 @@ class _ListLane(NamedTuple):
     A client that sends many different queries to one path therefore delays only its own requests.
     """
 
-    audience: Hashable
-    """An object that stands for the principal and its current permissions."""
+    audience: Hashable  # An object that stands for the principal and its current permissions.
     namespace: str
     path: Hashable
 
@@ -83,16 +82,15 @@ class Call(msgspec.Struct):
     registry: NodeRegistry
     state: ConsulState
     reads: ReadView
-    rest: str
-    """The percent-decoded part of the path that matched the route's ``{rest}`` parameter."""
+    rest: str  # The percent-decoded part of the path that matched the route's `{rest}` parameter.
     query: ConsulQuery
     request: Request
     namespace: str
     client_address: str
+    # The Waypost agent that forwarded the request, or None if the client connected directly.
     forwarding_agent: ForwardingAgent | None
-    """The Waypost agent that forwarded the request, or None if the client connected directly."""
+    # True if the client is on this machine, whichever of its addresses the client used.
     is_local: bool
-    """True if the client is on this machine, whichever of its addresses the client used."""
 
     @staticmethod
     def of(

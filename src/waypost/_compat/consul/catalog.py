@@ -340,8 +340,8 @@ class _NewService(NamedTuple):
     """The service in a registration, before it is written."""
 
     service_id: str
+    # The parent for the checks in the same request that refer to `service_id`.
     as_parent: CheckParent
-    """The parent for the checks in the same request that refer to ``service_id``."""
     commands: list[Command]
 
 

@@ -110,11 +110,9 @@ class CatalogView:
         return rendered()
 
 
+# `CatalogView.health_entry` or `CatalogView.catalog_entry`. The last argument is a weight to show
+# instead of the instance's registered weights, or None.
 Render = Callable[[CatalogView, Record, float | None], dict[str, Any]]
-"""``CatalogView.health_entry`` or ``CatalogView.catalog_entry``.
-
-The last argument is a weight to show instead of the instance's registered weights, or None.
-"""
 
 
 def is_passing(entry: Mapping[str, Any]) -> bool:

@@ -34,10 +34,8 @@ from waypost.model._limits import (
     INTERVAL_MS_MIN,
 )
 
-REAP_MS_MIN: Final = 60_000
-"""The lower bound for ``DeregisterCriticalServiceAfter``, which is one minute in Consul."""
-_SCRIPT_TIMEOUT_MS: Final = 30_000
-"""Consul's default timeout for script checks."""
+REAP_MS_MIN: Final = 60_000  # Consul's lower bound for `DeregisterCriticalServiceAfter`.
+_SCRIPT_TIMEOUT_MS: Final = 30_000  # Consul's default.
 _PROBED_KINDS: Final = ("script", "http", "tcp", "grpc")
 _DURATION_FIELDS: Final = ("TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter")
 _TEXT_FIELDS: Final = (
@@ -58,12 +56,14 @@ _DEFINITION_TYPES: Final[dict[str, Any]] = {
     "ScriptArgs": list[str],
     "OutputMaxSize": Int,
 }
+
+# The type of each field that `reported_check` stores in `Check.external`.
 _EXTERNAL_TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("Type", "Interval", "Timeout"), str),
     "ExposedPort": Int,
     "Definition": dict[str, Any],
 }
-"""The type of each field that ``reported_check`` stores in ``Check.external``."""
+
 _STATUSES: Final[dict[str, CheckStatus]] = {
     "passing": "passing",
     "warning": "warning",
@@ -115,11 +115,9 @@ class CheckForm(msgspec.Struct):
     output: str = ""
     type: str = ""
     exposedport: Int = 0
+    # The probe that an external monitor, such as Consul ESM, should run. This field is only used
+    # for checks that are registered through the catalog endpoints.
     definition: dict[str, Any] = {}
-    """The probe that an external monitor, such as Consul ESM, should run.
-
-    This field is only used for checks that are registered through the catalog endpoints.
-    """
 
     @property
     def check_id(self) -> str:
@@ -140,8 +138,7 @@ class WantedCheck(msgspec.Struct, frozen=True):
     """A check to register, with the status and the output that it should start with."""
 
     check: Check
-    status: str
-    """The status as text for ``read_status``, or "" if the client has sent none."""
+    status: str  # The status as text for `read_status`, or "" if the client has sent none.
     output: str
 
 

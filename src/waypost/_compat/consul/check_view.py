@@ -26,8 +26,7 @@ from waypost._compat.consul.service_view import created_at, is_from_consul, list
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 
-MAINTENANCE: Final = "_service_maintenance:"
-"""The prefix of the id of a service's maintenance check. The service id follows it."""
+MAINTENANCE: Final = "_service_maintenance:"  # The service id follows, to form the check's id.
 
 
 class ChecksView:
@@ -38,11 +37,9 @@ class ChecksView:
     def __init__(self, catalog: CatalogReader, namespace: str) -> None:
         self._catalog = catalog
         self._namespace = namespace
+        # Which instances of each service receive calls. `is_fallback` adds a missing entry. A
+        # caller that has already computed a service's entry stores it here.
         self.offers: dict[ServiceName, Offers] = {}
-        """Which instances of each service receive calls. ``is_fallback`` adds a missing entry.
-
-        A caller that has already computed a service's entry stores it here.
-        """
 
     def is_fallback(self, record: Record) -> bool:
         service = record.instance.service

@@ -33,10 +33,15 @@ from waypost.errors import (
 )
 
 PLAIN: Final = b"text/plain; charset=utf-8"
+
+# The words with which Consul rejects a token that does not exist or has expired.
 UNKNOWN_ACL: Final = "ACL not found"
-"""The words with which Consul rejects a token that does not exist or has expired."""
+
+# The advice for a request that only an agent can serve correctly.
 USE_AGENT: Final = "Run 'waypost agent' on the client's machine and connect to 127.0.0.1:8500"
-"""The advice for a request that only an agent can serve correctly."""
+
+# Most temporary errors map to 500. If a read fails with any other status, Consul's Go client treats
+# its lock as lost.
 _STATUSES: Final[dict[type[WaypostError], int]] = {
     Unauthenticated: 403,  # Clients read 401 as "ACL support disabled".
     Denied: 403,
@@ -56,13 +61,9 @@ _STATUSES: Final[dict[type[WaypostError], int]] = {
     Unavailable: 500,
     WaypostError: 500,
 }
-"""The HTTP status for each error class.
 
-Most temporary errors map to 500. If a read fails with any other status, Consul's Go client treats
-its lock as lost.
-"""
+# The header of a list that is empty because the request has no token.
 DENY_HEADER: Final = b"x-consul-default-acl-policy", b"deny"
-"""The header of a list that is empty because the request has no token."""
 
 
 class ConsulError(WaypostError):

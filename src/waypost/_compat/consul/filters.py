@@ -30,26 +30,13 @@ Datum = Mapping[str, Any]
 Test = Callable[[Datum], bool]
 _ValueTest = Callable[[Any], bool]
 
-CHARS_MAX: Final = 4096
-"""The maximum length of a filter expression.
+CHARS_MAX: Final = 4096  # Bounds the parsing time. Typical filters are much shorter.
+DEPTH_MAX: Final = 32  # The parser is recursive, and must stay well below Python's recursion limit.
+TERMS_MAX: Final = 256  # The comparisons in a filter, which are evaluated for every listed object.
 
-The limit bounds parsing time. Typical filters are much shorter.
-"""
-DEPTH_MAX: Final = 32
-"""The maximum nesting depth of a filter expression.
-
-The parser is recursive, so it must stay well below Python's recursion limit.
-"""
-TERMS_MAX: Final = 256
-"""The maximum number of comparisons in a filter expression.
-
-The filter is evaluated for every listed object, so the limit bounds the cost of a request.
-"""
+# The `matches` terms in a filter. Compiling one pattern can take several milliseconds, and cannot
+# be interrupted.
 PATTERNS_MAX: Final = 8
-"""The maximum number of ``matches`` terms in a filter expression.
-
-Compiling one pattern can take several milliseconds, and cannot be interrupted.
-"""
 
 _TOKEN: Final = re.compile(
     r"""\s*(?:
@@ -64,11 +51,10 @@ _SELECTOR: Final = re.compile(r'[A-Za-z][A-Za-z0-9_]*(?:\.[A-Za-z0-9_\-/]+|\["(?
 _ESCAPE: Final = re.compile(r"\\(.)")
 _KEYWORDS: Final = frozenset(("and", "or", "not", "in", "is", "empty", "contains", "matches"))
 
+# A marker in the field tables below for a map that accepts arbitrary keys. In those tables, None
+# marks a field without subfields, and a nested table lists a field's subfields.
 ANY: Final = "any key"
-"""A marker in the field tables below for a map that accepts arbitrary keys.
 
-In those tables, None marks a field without subfields, and a nested table lists a field's subfields.
-"""
 NODE_FIELDS: Final[dict[str, Any]] = {
     "ID": None,
     "Node": None,

@@ -30,8 +30,7 @@ from waypost._server.runtime.chunking import cooperatively, json_array, sorted_c
 from waypost.model import Record
 
 _STATUSES: Final = ("any", "passing", "warning", "critical")
-_Encoded = tuple[str, str, bytes]
-"""The node, the id and the JSON of a check."""
+_Encoded = tuple[str, str, bytes]  # The node, the id and the JSON of a check.
 
 
 async def service(call: Call) -> Response:

@@ -29,10 +29,8 @@ from waypost.model import Revision
 from waypost.model._limits import VALUE_BYTES_MAX
 
 _NUMBER: Final = re.compile(r"[0-9]{1,20}")
-_UINT64_MAX: Final = 2**64 - 1
-"""The largest value that Consul accepts for ``flags`` and ``cas``."""
-_NO_CAS: Final = -1
-"""The ``cas`` of a write that does not depend on the key's revision."""
+_UINT64_MAX: Final = 2**64 - 1  # The largest value that Consul accepts for `flags` and `cas`.
+_NO_CAS: Final = -1  # The `cas` of a write that does not depend on the key's revision.
 _LAST_CHARACTER: Final = "\U0010ffff"
 _key_of_pair: Final = attrgetter("key")
 

@@ -53,14 +53,13 @@ from waypost._server.runtime.chunking import (
 )
 from waypost.model import InstanceId, InstanceKey, Record, Revision, ServiceName
 
-_ANY_AGE_MS: Final = -1
-"""The limit on staleness that accepts data of any age."""
+_ANY_AGE_MS: Final = -1  # The limit on staleness that accepts data of any age.
 
+# Stands for the JSON of an entry that is not in the response. `json_array` skips it.
 _OMITTED: Final = b""
-"""Stands for the JSON of an entry that is not in the response. ``json_array`` skips it."""
 
+# Weights by site and instance id, which apply if the sites of a service have different rules.
 _SiteWeights = Mapping[tuple[str, InstanceId], int]
-"""Weights by site and instance id, which apply if the sites of a service have different rules."""
 
 
 class Member(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -99,8 +98,8 @@ class CachedService:
         self._servers = site.servers()
         self._cache = encodings()
         self._context = pack((site.datacenter, self._servers, site.service_key(name, namespace)))
+        # Decides which suspect instances are fallbacks. `members` sets it if there are any.
         self.offers = Offers(None)
-        """Decides which suspect instances are fallbacks. ``members`` sets it if there are any."""
 
     async def members(self) -> list[Member]:
         """Return the sorted instances. Raise ``Denied`` if the principal may not see them."""
@@ -161,19 +160,18 @@ class ServiceRead(msgspec.Struct, frozen=True):
     """What a handler needs to respond to a query for a service."""
 
     index: Revision
-    service: str
-    """The service that the requested name resolves to."""
+    service: str  # The service that the requested name resolves to.
     sites: list[ConsulState]
+    # The age of the data that was replicated from other sites, or 0 if only one site is read.
     replica_age_ms: int = 0
-    """The age of the data that was replicated from other sites, or 0 if only one site is read."""
 
 
 class _ServiceLane(NamedTuple):
     """Identifies the responses that are built one at a time, which limits their memory."""
 
     service: str
+    # Stands for the principal of a filtered query. It is None for all unfiltered queries.
     audience: Hashable
-    """Stands for the principal of a filtered query. It is None for all unfiltered queries."""
 
 
 async def read_service(call: Call, name: str) -> ServiceRead:
@@ -312,8 +310,7 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class _EntryFilter(msgspec.Struct, frozen=True):
     """The conditions that a query puts on the entries."""
 
-    test: Test | None
-    """None if the query has no filter, which saves decoding the entries."""
+    test: Test | None  # None if the query has no filter, which saves decoding the entries.
     only_passing: bool
 
     def apply(self, entry: _Entry, accepted: _Entry | None = None) -> bytes:
@@ -329,26 +326,24 @@ class _Selected(msgspec.Struct, frozen=True, gc=False):
 
     service: CachedService
     member: Member
+    # The entry with the registered weights, if it was tested and has passed.
     accepted: _Entry | None
-    """The entry with the registered weights, if it was tested and has passed."""
-    site_weight: int | None
-    """The instance's value in ``_SiteWeights``, if it has one."""
+    site_weight: int | None  # The instance's value in `_SiteWeights`, if it has one.
 
 
 class _Selection(NamedTuple):
     """The instances that match a query. Both lists have the same order."""
 
     instances: list[_Selected]
-    candidates: list[Candidate]
-    """The properties of each instance from which its offer is computed."""
+    candidates: list[Candidate]  # The properties of each instance from which its offer is computed.
 
 
 class Lookup(msgspec.Struct, frozen=True):
     call: Call
     name: str
     sites: list[ConsulState]
+    # Builds an instance's entry from a view, a record and a weight (None for its own weight).
     render: Render
-    """Builds an instance's entry from a view, a record and a weight (None for its own weight)."""
 
     async def encode(self, test: Test, *, only_passing: bool = False) -> list[bytes]:
         """Return the JSON array of the listed instances that pass ``test``."""

@@ -34,11 +34,11 @@ from waypost.model import (
 )
 
 KEY: Final = NOTES_KEY
-Int = Annotated[int, msgspec.Meta(ge=-(2**31), lt=2**31)]
-"""A number that fits in an ``int`` of Consul's Go and Java clients.
 
-These clients reject a whole response if one number in it is too large.
-"""
+# A number that fits in an `int` of Consul's Go and Java clients. These clients reject a whole
+# response if one number in it is too large.
+Int = Annotated[int, msgspec.Meta(ge=-(2**31), lt=2**31)]
+
 _encode = msgspec.json.Encoder().encode
 _ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 
@@ -55,22 +55,16 @@ class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
     clients. Default values are omitted, so most instances have no extras.
     """
 
-    id: str = ""
-    """The Consul service id, if it cannot be derived from the instance id."""
+    id: str = ""  # The Consul service id, if it cannot be derived from the instance id.
+    # The service address, if it was set explicitly and equals the node's address.
     address: str = ""
-    """The service address, if it was set explicitly and equals the node's address."""
-    no_port: bool = False
-    """True if the service was registered without a port.
-
-    The instance then uses the placeholder port ``NO_PORT``.
-    """
+    no_port: bool = False  # If so, the instance has the placeholder port `NO_PORT`.
+    # The service's weight while it is in the warning state. `routing.weights` reads it too.
     warning: Int = 1
-    """The service's weight while it is in the warning state. ``routing.weights`` reads it too."""
     enable_tag_override: bool = False
     kind: str = ""
     tagged: dict[str, ServiceAddress] = {}
-    region: str = ""
-    """The region of the service's locality. The zone is stored in the instance itself."""
+    region: str = ""  # Of the service's locality. The zone is stored in the instance itself.
     socket_path: str = ""
 
 

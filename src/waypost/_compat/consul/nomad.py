@@ -38,10 +38,11 @@ from waypost._server.registry.auth.principals import (
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
+# The start of the id of a job's service, which is `_nomad-task-ALLOCATION-TASK-NAME-PORT`.
 _SERVICE_PREFIX: Final = "_nomad-task-"
-"""The start of the id of a job's service, which is ``_nomad-task-ALLOCATION-TASK-NAME-PORT``."""
+
+# A claim in the JWT with which Nomad logs in for a service. No task gets that JWT or its token.
 _SERVICE_CLAIM: Final = "nomad_service"
-"""A claim in the JWT with which Nomad logs in for a service. No task gets that JWT or its token."""
 
 
 def is_nomad_of(node: NodeName) -> bool:
@@ -60,12 +61,11 @@ class Originality(NamedTuple):
     Of the services with one id, the one with the greatest value counts as the original.
     """
 
-    is_own: bool
-    """The client may change the service even without the ``nomad`` grant."""
+    is_own: bool  # The client may change the service even without the `nomad` grant.
+    # Only Nomad can have the token of the service's owner, so Nomad has chosen the id.
     is_proven: bool
-    """Only Nomad can have the token of the service's owner, so Nomad has chosen the id."""
+    # The id has Nomad's prefix and contains the service's name. This is only a guess.
     looks_original: bool
-    """The id has Nomad's prefix and contains the service's name. This is only a guess."""
 
 
 def originality(features: Features, catalog: CatalogReader, record: Record) -> Originality:

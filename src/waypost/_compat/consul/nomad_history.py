@@ -15,12 +15,14 @@ from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, Revision
 
-OWNERS_MAX: Final = 10_000
-"""The number of instances to remember, which take about 3 MB."""
+OWNERS_MAX: Final = 10_000  # The instances to remember, which take about 3 MB.
+
+# How long to remember an instance. Nomad needs milliseconds, but an outage can intervene.
 RETAINED_S: Final = 600
-"""How long to remember an instance. Nomad needs milliseconds, but an outage can intervene."""
+
+# The number of check ids above which those of removed checks are forgotten. They take 10 MB.
 CHECKS_MAX: Final = 20_000
-"""The number of check ids above which those of removed checks are forgotten. They take 10 MB."""
+
 _NOMAD_CHECK: Final = re.compile(r"_nomad-check-[0-9a-f]{1,64}")
 
 
@@ -65,8 +67,8 @@ class FormerOwners:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # Of removed instances, oldest removal first.
         self._owners: dict[InstanceKey, _FormerOwner] = {}
-        """The owner of each removed instance, oldest removal first."""
 
     def owner_of(self, key: InstanceKey) -> str:
         """Return the present or former owner of an instance, or "" if neither is known."""
@@ -100,8 +102,8 @@ class CheckIds:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # The first user by machine and check id, oldest first.
         self._first_users: dict[tuple[NodeName, str], InstanceKey] = {}
-        """The first user by machine and check id, oldest first."""
 
     def first_user(self, machine: NodeName, check_id: str) -> InstanceKey | None:
         """Return the first instance that had the id of a Nomad check, or None if it is unknown."""

@@ -86,8 +86,9 @@ ROUTES: Final[tuple[Route[Handler], ...]] = (
 _PLAIN_PATHS: Final = frozenset(f"/v1/{route.path}" for route in ROUTES)
 _STARTS: Final = {path.removesuffix("/{rest}") for path in _PLAIN_PATHS if "{rest}" in path}
 _ANY_START: Final = "|".join(sorted(_STARTS, key=len, reverse=True)).replace("/", "/+")
+
+# Splits a path into the longest matching route, in which slashes may repeat, and the rest.
 _WITH_REST: Final = re.compile(f"({_ANY_START})/(.*)")
-"""Splits a path into the longest matching route, in which slashes may repeat, and the rest."""
 
 
 def canonical_path(raw_path: str) -> str:

@@ -19,8 +19,7 @@ from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
 
 _UNSPECIFIED_ADDRESSES: Final = ("0.0.0.0", "::", "[::]")
-_ORDINARY_KINDS: Final = ("", "typical")
-"""The values of ``Kind`` for an ordinary service. The other kinds belong to the service mesh."""
+_ORDINARY_KINDS: Final = ("", "typical")  # Any other `Kind` belongs to the service mesh.
 
 
 class AddressForm(msgspec.Struct):
@@ -61,8 +60,7 @@ class ServiceForm(msgspec.Struct):
 
     id: str = ""
     name: str = ""
-    service: str = ""
-    """The service name in ``catalog/register`` requests, which don't use the ``name`` field."""
+    service: str = ""  # `catalog/register` requests have the name here, and not in `name`.
     kind: str = ""
     tags: list[str] = []
     address: str = ""
@@ -91,8 +89,7 @@ class ServiceForm(msgspec.Struct):
 class WantedService(msgspec.Struct, frozen=True):
     """A service definition that has passed the validation that needs no catalog."""
 
-    name: str
-    """The full service name, in the letter case of the client."""
+    name: str  # The full service name, in the letter case of the client.
     service: ServiceName
     service_id: str
     form: ServiceForm

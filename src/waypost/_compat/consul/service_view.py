@@ -27,8 +27,8 @@ from waypost._compat.listings import equivalent_weight_meta
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.model import Instance, Record, Revision
 
+# The empty proxy settings, which every service in the catalog shows.
 _PROXY: Final[dict[str, Any]] = {"Mode": "", "MeshGateway": {}, "Expose": {}}
-"""The empty proxy settings, which every service in the catalog shows."""
 
 
 class ServicesView:

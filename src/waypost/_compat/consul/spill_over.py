@@ -20,41 +20,34 @@ from waypost._compat.consul.topics import wake_on_change
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
+# An index combines a 20-bit checksum with a Unix timestamp. The result stays below 2**53, so
+# JavaScript clients can represent it exactly.
 _CHECKSUMS: Final = 1 << 20
-"""The number of distinct checksum values.
 
-An index combines a 20-bit checksum with a Unix timestamp. The result stays below 2**53, so
-JavaScript clients can represent it exactly.
-"""
-_CACHE_MAX: Final = 100_000
-"""The maximum number of cached indexes.
+_CACHE_MAX: Final = 100_000  # Bounds the memory. The least recently used index is dropped first.
 
-To bound memory use, the least recently used index is dropped when the cache reaches this size.
-"""
+# How long an unused index stays cached. It exceeds the longest wait of a blocking query.
 UNUSED_S: Final = 900.0
-"""How long an unused index stays cached. It exceeds the longest wait of a blocking query."""
 
+# This node's change counter for a service's instances, and the revision of the service's checks. It
+# is cheaper to compare than a checksum is to compute, but other nodes have different values.
 _DataVersion = tuple[int, Revision]
-"""This node's change counter for a service's instances, and the revision of the service's checks.
-
-It is cheaper to compare than a checksum is to compute, but other nodes have different values.
-"""
 
 
 class _CachedIndex(msgspec.Struct, frozen=True, gc=False):
     """The timed index that this node last computed for a service."""
 
     index: Revision
+    # The version of the data that the index stands for, or None if there were no instances.
     version: _DataVersion | None
-    """The version of the data that the index stands for, or None if there were no instances."""
     used_s: float
 
 
+# The starting point for a service that is not in the cache.
 _NEVER_HAD_INSTANCES: Final = _CachedIndex(index=TIMED, version=None, used_s=0.0)
-"""The starting point for a service that is not in the cache."""
 
+# The index of each service that uses other sites, least recently used first.
 TimedIndexes = OrderedDict[ServiceName, _CachedIndex]
-"""The index of each service that uses other sites, least recently used first."""
 
 
 def _expire(cached: TimedIndexes) -> None:

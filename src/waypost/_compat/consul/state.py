@@ -28,10 +28,11 @@ from waypost._server.runtime.chunking import cooperatively, list_cooperatively, 
 from waypost._server.runtime.locks import KeyLocks
 from waypost.model import AT_SITE, Record, Revision, ServiceName, is_pickable
 
+# The name with which `catalog.shows` tests whether every service is visible.
 _ALL_SERVICES: Final = ""
-"""The name with which ``catalog.shows`` tests whether every service is visible."""
+
+# The name with which `catalog.shows_checks` tests the checks of nodes, not of a service.
 _NODE_CHECKS: Final = ""
-"""The name with which ``catalog.shows_checks`` tests the checks of nodes, not of a service."""
 
 
 class ConsulState:
@@ -41,22 +42,22 @@ class ConsulState:
         self, reads: ReadView, address: str, datacenter: str, nomad_history: NomadHistory
     ) -> None:
         self.reads = reads
+        # The view that `filtered_for` does not replace. Use it only to build cache keys.
         self.whole = reads
-        """The view that ``filtered_for`` does not replace. Use it only to build cache keys."""
         self.nomad_history = nomad_history
         self.datacenter = datacenter
-        self.address = address
-        """The native address that this node advertises."""
+        self.address = address  # The native address that this node advertises.
         self.waits = Waits(reads)
         self._services = ServiceTopics(reads)
         self.responses = SharedResponses()
+        # The part of a cache key that identifies this state's principal and its permissions.
         self.audience = object()
-        """The part of a cache key that identifies this state's principal and its permissions."""
 
         # The last argument of each table returns the revision of the data that it depends on in
         # addition to the instances. The tags depend on no such data.
         self.tags = DigestTable(reads, tags_digest, lambda: 0)
         self.nodes = DigestTable(reads, nodes_digest, lambda: reads.catalog.nodes.revision)
+        # The topic for any change to services, nodes, checks or splits.
         self.checks = Table(
             reads,
             lambda: max(
@@ -65,27 +66,23 @@ class ConsulState:
                 reads.catalog.rules_revision,
             ),
         )
-        """The topic for any change to services, nodes, checks or splits."""
 
+        # The instances that name no node, by host.
         self._hosts = InstanceIndex(reads, _host_without_node)
-        """An index of the instances that name no node, by host."""
+        # An index of the instances that may have a failing check. Look them up with `find(True)`.
         self.by_failing = InstanceIndex(reads, _failing_of)
-        """An index of the instances that may have a failing check.
-
-        Look them up with ``find(True)``.
-        """
 
         remote_sites = reads.site_names[1:]  # The first name is that of the local site.
         self._is_remote = datacenter in remote_sites
         sites = () if self._is_remote else remote_sites
+        # The state of each remote datacenter, by name. Only the local state has entries.
         self.sites: dict[str, ConsulState] = {
             name: ConsulState(reads.at_site(name), address, name, nomad_history) for name in sites
         }
-        """The state of each remote datacenter, by name. Only the local state has entries."""
+        # The time-based indexes of the topics that involve remote sites.
         self.timed_indexes = TimedIndexes()
-        """The time-based indexes of the topics that involve remote sites."""
+        # The locks that order the registrations of one service id. See `Call.in_turn`.
         self.registering = KeyLocks()
-        """The locks that order the registrations of one service id. See ``Call.in_turn``."""
 
     def filtered_for(self, reads: ReadView) -> ConsulState:
         """Return a copy that only exposes the data visible through ``reads``.

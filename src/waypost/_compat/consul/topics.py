@@ -29,11 +29,8 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Record, Revision, ServiceName, namespace_of
 
+# The delay before a `Table` topic is refreshed, so that one refresh handles a burst of changes.
 COALESCE_S: Final = 0.01
-"""The delay between a catalog change and the refresh of a ``Table`` topic.
-
-The delay allows a burst of changes to be handled by a single refresh.
-"""
 
 
 class Table:
@@ -49,8 +46,8 @@ class Table:
         """
         self._reads = reads
         self._others = others
+        # The index at which the waiting queries were last woken.
         self._notified_revision: Revision = -1
-        """The index at which the waiting queries were last woken."""
         self._wakes: dict[Wake, None] = {}
         self._stops: list[Callable[[], None]] = []
         self._wake_task: asyncio.Task[None] | None = None
@@ -141,18 +138,14 @@ class DigestTable[Digest](Table):
     ) -> None:
         super().__init__(reads, others)
         self._digest = digest
-        self.rows: dict[ServiceName, Digest] = {}
-        """The digest of each service, as of the last ``refresh``."""
+        self.rows: dict[ServiceName, Digest] = {}  # As of the last `refresh`.
+        # The revision of each service when its digest was computed.
         self._digested_at: dict[ServiceName, Revision] = {}
-        """The revision of each service when its digest was computed."""
-        self._last_change: Revision = 0
-        """The revision of the most recent digest change found so far."""
+        self._last_change: Revision = 0  # The latest change of a digest that was found so far.
+        # The revision up to which all changes have been processed, or -1 before the first refresh.
+        # Some later changes may also have been processed, because other tasks can modify the
+        # catalog during a refresh.
         self._processed_up_to: Revision = -1
-        """The revision up to which all changes have been processed, or -1 before the first refresh.
-
-        Some later changes may also have been processed, because other tasks can modify the catalog
-        during a refresh.
-        """
         self._refreshing = asyncio.Lock()
         # A refresh may never come, so free a service's row as soon as the service is removed.
         # ``on_removal`` reports only the services that are keys of the given table.
@@ -212,10 +205,9 @@ class DigestTable[Digest](Table):
 
 
 class ServiceTags(msgspec.Struct, frozen=True, gc=False):
+    # The name in Consul's dotted form, in the letter case of the service's oldest instance.
     spelled_name: str
-    """The name in Consul's dotted form, in the letter case of the service's oldest instance."""
-    tags: tuple[str, ...]
-    """The sorted tags of all instances."""
+    tags: tuple[str, ...]  # Of all instances, sorted.
 
 
 async def tags_digest(catalog: CatalogReader, name: ServiceName) -> ServiceTags:
@@ -246,8 +238,8 @@ class ServiceTopics:
     def __init__(self, reads: ReadView) -> None:
         self._reads = reads
         self._wakes: dict[ServiceName, dict[Wake, None]] = {}
+        # Ends the subscription to check changes, which exists only while a query is waiting.
         self._stop_listening: Callable[[], None] | None = None
-        """Ends the subscription to check changes, which exists only while a query is waiting."""
 
     def topic(self, name: ServiceName) -> ServiceTopic:
         return ServiceTopic(self, self._reads, name)
@@ -364,8 +356,7 @@ class KeyTopic:
     def __init__(self, reads: ReadView, key: str) -> None:
         self._reads = reads
         self._key = key
-        self._was_woken = False
-        """True once the watch has reported a change to the key."""
+        self._was_woken = False  # True once the watch has reported a change to the key.
 
     def index(self) -> Revision:
         """Return the key's revision, or the key store's revision if the key does not exist."""
@@ -401,8 +392,8 @@ class PrefixTopic:
     def __init__(self, reads: ReadView, prefix: str) -> None:
         self._reads = reads
         self._prefix = prefix
+        # True once the watch has seen a change, so that `has_changed` can skip its scan.
         self._was_woken = False
-        """True once the watch has seen a change, so that ``has_changed`` can skip its scan."""
 
     def index(self) -> Revision:
         """Return the revision of the last change under the prefix.
@@ -457,8 +448,8 @@ class EventsTopic:
 
     def __init__(self, reads: ReadView, name: str) -> None:
         self._reads = reads
+        # The full name of an event, or the root of a namespace to select all of its events.
         self._name = name
-        """The full name of an event, or the root of a namespace to select all of its events."""
 
     def matches(self, event: UserEvent) -> bool:
         namespace_root = full_key("", namespace_of(event.name))

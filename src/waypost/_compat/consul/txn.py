@@ -296,8 +296,8 @@ class _StepForm(msgspec.Struct):
     check: CheckStep | None = None
 
 
+# One step of a transaction request, or None if the JSON object named no operation.
 _Step = _Kv | NodeStep | ServiceStep | CheckStep | None
-"""One step of a transaction request, or None if the JSON object named no operation."""
 
 
 class _Error(msgspec.Struct, rename="pascal", frozen=True):

@@ -54,20 +54,25 @@ from waypost._server.runtime.locks import KeyLocks
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import Instance, InstanceKey, Record, ServiceName
 
+# A lookup that makes `make_fresh` wait until this node has applied all committed writes.
 LINEARIZABLE_READ: Final = Resolve("", consistency="linearizable")
-"""A lookup that makes ``make_fresh`` wait until this node has applied all committed writes."""
+
+# The value with which Eureka says that an instance has no override.
 _NO_OVERRIDE: Final = "UNKNOWN"
-"""The value with which Eureka says that an instance has no override."""
 
 _MILLIS = re.compile(r"[0-9]{1,18}")
+
+# The `Record.cause` of an instance that has itself reported the status OUT_OF_SERVICE.
 _CAUSE_SELF_DISABLED: Final = "eureka_disabled"
-"""The ``Record.cause`` of an instance that has itself reported the status OUT_OF_SERVICE."""
+
+# The `Record.cause` for the status UNKNOWN, which the removal of an override leaves behind.
 _CAUSE_STATUS_UNKNOWN: Final = "eureka_unknown"
-"""The ``Record.cause`` for the status UNKNOWN, which the removal of an override leaves behind."""
+
 _MEDIA: Final[dict[Form, bytes]] = {"json": b"application/json", "xml": b"application/xml"}
 _GZIPPED: Final = (b"content-encoding", b"gzip")
+
+# The pattern of each path parameter, which also matches an empty segment.
 _MAY_BE_EMPTY: Final[dict[str, str]] = dict.fromkeys(("app", "instance", "address"), "[^/]*+")
-"""The pattern of each path parameter, which also matches an empty segment."""
 
 
 async def set_override(
@@ -151,8 +156,8 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self.features = features
         self.registry = features.registry
         self._views = ViewSelector(self.reads) if views is None else views
+        # A lock for each instance whose registration is in progress on this node.
         self._registering = KeyLocks()
-        """A lock for each instance whose registration is in progress on this node."""
 
     def filtered_for(self, reads: ReadView) -> EurekaApi:
         """Return a copy of the API that only exposes the data visible through ``reads``."""

@@ -49,8 +49,8 @@ from waypost.model import (
 
 _KEYS: Final = (PREFIX + "vipAddress", PREFIX + "secureVipAddress")
 
+# The period covered by a delta, the response with the recent changes. It is Eureka's default.
 WINDOW_MS: Final = 180_000
-"""The period covered by a delta, the response with the recent changes. It is Eureka's default."""
 
 
 def addresses_of(record: Record) -> list[str]:
@@ -92,8 +92,7 @@ class ListedInstance(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An instance, with everything else that decides how Eureka shows it."""
 
     row: Row
-    omitted_namespace: str
-    """The namespace to remove from the instance's names, if any."""
+    omitted_namespace: str  # The namespace to remove from the instance's names, if any.
     ttl_ms: int
     status: Status
     is_spare: bool
@@ -147,16 +146,13 @@ class ApplicationView:
 
     def __init__(self, revision: Revision) -> None:
         self.revision = revision
-        self.instances: dict[InstanceId, ListedInstance] = {}
-        """The instances, sorted by id."""
+        self.instances: dict[InstanceId, ListedInstance] = {}  # Sorted by id.
         self.counts = Counter[Status]()
+        # The cluster time until which a delta lists all instances, because of spares. A split
+        # changes statuses without changing any instance, so the history does not show it. The time
+        # is infinite while the service has a spare, and ends `WINDOW_MS` after the last one. A
+        # client that misses this period finds a different hash code, and fetches the full registry.
         self.list_all_until_ms = 0.0
-        """The cluster time until which a delta lists all instances, because of spares.
-
-        A split changes statuses without changing any instance, so the history does not show it. The
-        time is infinite while the service has a spare, and ends ``WINDOW_MS`` after the last one.
-        A client that misses this period finds a different hash code, and fetches the full registry.
-        """
         self._applications: dict[Form, list[bytes]] = {}
 
     async def application(self, form: Form) -> list[bytes]:

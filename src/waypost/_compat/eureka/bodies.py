@@ -24,26 +24,25 @@ STATUSES: Final[tuple[Status, ...]] = get_args(Status)
 Action = Literal["ADDED", "MODIFIED", "DELETED"]
 Fields = dict[str, Any]
 
-RENEWAL_S: Final = 30
-"""Eureka's default heartbeat interval."""
-DURATION_S: Final = 90
-"""Eureka's default lease duration."""
-SPARE_KEY: Final = "waypost-split-spare"
-"""The metadata key that explains why a spare is listed as ``UNKNOWN``.
+RENEWAL_S: Final = 30  # Eureka's default heartbeat interval.
+DURATION_S: Final = 90  # Eureka's default lease duration.
 
-A spare is a healthy instance that gets no calls because of a traffic split.
-"""
-DATA_CENTER: Final = "MyOwn"
-"""The name of the default data center."""
+# The metadata key that explains why a spare is listed as `UNKNOWN`. A spare is a healthy instance
+# that gets no calls because of a traffic split.
+SPARE_KEY: Final = "waypost-split-spare"
+
+DATA_CENTER: Final = "MyOwn"  # The default data center.
 AMAZON: Final = "Amazon"
-CLASS: Final = "@class"
-"""The field that names the Java class of an object."""
+CLASS: Final = "@class"  # The field that names the Java class of an object.
+
+# The Java class with which Eureka marks empty metadata.
 EMPTY_MAP: Final = "java.util.Collections$EmptyMap"
-"""The Java class with which Eureka marks empty metadata."""
+
 _CLASSES: Final = {AMAZON: "com.netflix.appinfo.AmazonInfo"}
 DEFAULT_CENTER_CLASS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 INTEGER = re.compile(r"-?[0-9]{1,18}")
 
+# Optional string fields that are stored and returned unchanged.
 TEXTS: Final = (
     "appGroupName",
     "homePageUrl",
@@ -55,9 +54,8 @@ TEXTS: Final = (
     "asgName",
     "sid",
 )
-"""Optional string fields that are stored and returned unchanged."""
+
 PORT_MAX: Final = 65_535
-"""The largest TCP port."""
 
 
 class Port(msgspec.Struct, frozen=True, gc=False):
@@ -65,9 +63,9 @@ class Port(msgspec.Struct, frozen=True, gc=False):
     enabled: bool
 
 
+# Eureka's defaults for the plain port and for the secure (TLS) port.
 PORT: Final = Port(7001, enabled=True)
 SECURE_PORT: Final = Port(443, enabled=False)
-"""Eureka's defaults for the plain port and for the secure (TLS) port."""
 
 
 class DataCenter(msgspec.Struct, frozen=True, gc=False):
@@ -84,8 +82,7 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     host_name: str
     ip_addr: str
     status: Status = "UP"
-    overridden: Status = "UNKNOWN"
-    """The status override, where ``UNKNOWN`` means that there is none."""
+    overridden: Status = "UNKNOWN"  # "UNKNOWN" means that there is no override.
     port: Port = PORT
     secure_port: Port = SECURE_PORT
     country_id: int = 1
@@ -93,11 +90,10 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     renewal_s: int = RENEWAL_S
     duration_s: int = DURATION_S
     metadata: dict[str, str] = {}
-    texts: dict[str, str] = {}
-    """The optional string fields (see ``TEXTS``) that the instance has, keyed by field name."""
+    texts: dict[str, str] = {}  # Those of `TEXTS` that the instance has, by field name.
     is_coordinating: bool = False
+    # The time of the last change according to the client's clock, or 0 if not reported.
     dirty_ms: int = 0
-    """The time of the last change according to the client's clock, or 0 if not reported."""
     updated_ms: int = 0
 
 

@@ -64,22 +64,21 @@ _ACTIONS: Final[dict[ChangeKind, Action]] = {
 }
 
 Listing = Literal["all", "delta"]
-WITHOUT_NAMESPACE: Final = "/"
-"""The value that selects only the services that are in no namespace."""
+WITHOUT_NAMESPACE: Final = "/"  # The value that selects only the services that are in no namespace.
 
 NO_REGIONS: Final = frozenset[str]()
-_VIEWS_MAX: Final = 1_024
-"""The number of views that a selector keeps. Each namespace that ever existed would leave one."""
+_VIEWS_MAX: Final = 1_024  # Per selector. Each namespace that ever existed would leave a view.
+
+# The name with which `catalog.shows` tests whether every service is visible.
 _ALL_SERVICES: Final = ""
-"""The name with which ``catalog.shows`` tests whether every service is visible."""
 
 
 class DeltaEntry(msgspec.Struct, frozen=True, gc=False):
     service: ServiceName
     instance_id: InstanceId
     action: Action
+    # The instance's last record, encoded. Only the entries from the history have one.
     last_row: Row | None = None
-    """The instance's last record, encoded. Only the entries from the history have one."""
 
 
 async def recent_changes(
@@ -155,10 +154,9 @@ class CatalogView:
         self._regions = regions
         self._renderer = Renderer(reads, namespace)
         self._listed_namespace = namespace
+        # The namespace that the clients omit from names, if any.
         self._default_namespace = namespace.removeprefix(WITHOUT_NAMESPACE)
-        """The namespace that the clients omit from names, if any."""
-        self._cache_key = object()
-        """The part of a cached response's key that identifies this view."""
+        self._cache_key = object()  # The part of a cached response's key that identifies this view.
 
     async def encoded(self, listing: Listing, form: Form, *, gzip: bool) -> list[bytes]:
         """Return the encoded response with either the full registry or the recent changes.
@@ -370,8 +368,8 @@ class ViewSelector:
         self._caches: NodeCaches = NodeCaches(reads) if unfiltered is None else unfiltered._caches
         self._reads = reads.across_sites(NO_REGIONS)
         default_view = CatalogView(self._reads, self._caches, NO_REGIONS, namespace="")
+        # The views that have been used, by regions and namespace.
         self._views = {(NO_REGIONS, ""): default_view}
-        """The views that have been used, by regions and namespace."""
 
     def view(self, regions: frozenset[str], namespace: str) -> CatalogView:
         view = self._views.get((regions, namespace))

@@ -25,21 +25,16 @@ from waypost.model import Revision
 
 Form = Literal["json", "xml"]
 
-GZIP: Final = 31
-"""The ``wbits`` value that selects the gzip format in zlib."""
-_GZIP_BYTES_MIN: Final = 1_024
-"""The minimum size of a response body that is compressed.
+GZIP: Final = 31  # The `wbits` value that selects the gzip format in zlib.
 
-Compression runs in a worker thread. For smaller bodies, the overhead outweighs the benefit.
-"""
+# Compression runs in a worker thread, whose overhead outweighs the benefit for smaller bodies.
+_GZIP_BYTES_MIN: Final = 1_024
 
 _encode_json = msgspec.json.Encoder().encode
 
+# The size limit for a Eureka registration, whose XML is slow to parse. Real registrations have
+# about 2 KiB, and the largest allowed metadata adds less than 50 KiB.
 EUREKA_BODY_BYTES_MAX: Final = 128 << 10
-"""The size limit for a Eureka registration, whose XML is slow to parse.
-
-Real registrations have about 2 KiB, and the largest allowed metadata adds less than 50 KiB.
-"""
 
 
 def encode_instance(info: InstanceInfo, form: Form) -> bytes:

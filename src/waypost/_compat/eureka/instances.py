@@ -43,22 +43,24 @@ from waypost._compat.facts import facts_of, facts_to_add, whole_weight, with_fac
 from waypost.model import NO_PORT, Instance, Record, validate_instance
 
 PREFIX: Final = "eureka."
+
+# The key in `Instance.ports` that holds Eureka's secure (TLS) port, if the port is enabled.
 SECURE: Final = "secure"
-"""The key in ``Instance.ports`` that holds Eureka's secure (TLS) port, if the port is enabled."""
+
+# The metadata key for the hostname. Only instances that were registered through the Eureka API have
+# this key.
 _HOST: Final = PREFIX + "hostName"
-"""The metadata key for the hostname.
 
-Only instances that were registered through the Eureka API have this key.
-"""
+# The metadata key for the number of the plain port. It is present only if that is disabled.
 _PORT: Final = PREFIX + "port"
-"""The metadata key for the number of the plain port. It is present only if that is disabled."""
-_SECURE_PORT: Final = PREFIX + "securePort"
-"""The metadata key for the number of a disabled secure port, unless that is the default."""
-_NO_PORT: Final = PREFIX + "noPort"
-"""The metadata key that records which ports a client enabled with the port number 0.
 
-The value is a comma-separated list that contains ``port``, ``securePort`` or both.
-"""
+# The metadata key for the number of a disabled secure port, unless that is the default.
+_SECURE_PORT: Final = PREFIX + "securePort"
+
+# The metadata key that records which ports a client enabled with the port number 0. The value is a
+# comma-separated list that contains `port`, `securePort` or both.
+_NO_PORT: Final = PREFIX + "noPort"
+
 _COUNTRY: Final = PREFIX + "countryId"
 _RENEWAL: Final = PREFIX + "renewalIntervalInSecs"
 _DURATION: Final = PREFIX + "durationInSecs"
@@ -67,24 +69,20 @@ _DIRTY: Final = PREFIX + "lastDirtyTimestamp"
 _CENTER_NAME: Final = PREFIX + "dataCenterInfo.name"
 _CENTER_CLASS: Final = PREFIX + "dataCenterInfo.class"
 _CENTER_META: Final = PREFIX + "dataCenterInfo.metadata."
-_META: Final = PREFIX + "metadata."
-"""The prefix that is added to a client's metadata keys if they start with ``eureka.``.
 
-The prefix prevents collisions with the keys that Waypost itself stores.
-"""
+# Added to a client's metadata keys that start with "eureka.", so that they cannot collide with the
+# keys that Waypost itself stores.
+_META: Final = PREFIX + "metadata."
+
 _AVAILABILITY_ZONE: Final = "availability-zone"
 _MY_CENTER_CLASS: Final = "com.netflix.appinfo.MyDataCenterInfo"
-_DATA_CENTERS: Final = (DATA_CENTER, AMAZON, "Netflix")
-"""The values of the Java enum ``DataCenterInfo.Name``."""
-_LEASE_FACTOR: Final = 2
-"""The factor by which Eureka multiplies the lease duration that a client requests.
 
-See ``ttl_ms_of``.
-"""
-_INT_MAX: Final = 2**31 - 1
-"""The largest Java ``int``, which is the type of Eureka's durations and country ids."""
-_LONG_MAX: Final = 2**63 - 1
-"""The largest Java ``long``, which is the type of Eureka's timestamps."""
+# The values of the Java enum `DataCenterInfo.Name`.
+_DATA_CENTERS: Final = (DATA_CENTER, AMAZON, "Netflix")
+
+_LEASE_FACTOR: Final = 2  # Eureka multiplies the requested lease duration. See `ttl_ms_of`.
+_INT_MAX: Final = 2**31 - 1  # Java's `int`, the type of Eureka's durations and country ids.
+_LONG_MAX: Final = 2**63 - 1  # Java's `long`, the type of Eureka's timestamps.
 
 
 # From InstanceInfo to a Waypost instance

@@ -19,21 +19,17 @@ from xml.parsers import expat
 from waypost._compat.eureka.bodies import CLASS, EMPTY_MAP, Fields
 from waypost.errors import Invalid
 
-DEPTH_MAX: Final = 8
-"""The maximum nesting depth of an XML document. A valid instance needs only four levels."""
-ELEMENTS_MAX: Final = 1_024
-"""The maximum number of elements in an XML document.
+DEPTH_MAX: Final = 8  # A valid instance needs only four levels.
+ELEMENTS_MAX: Final = 1_024  # Bounds the parsing time, and fits an instance with a lot of metadata.
 
-The limit bounds parsing time and is high enough for an instance with a lot of metadata.
-"""
+# The maximum length of an element name. Longer metadata keys are omitted from XML responses. Java's
+# XML parser rejects a document with a longer name (`jdk.xml.maxXMLNameLimit`).
 NAME_CHARS_MAX: Final = 1_000
-"""The maximum length of an element name. Longer metadata keys are omitted from XML responses.
 
-Java's XML parser rejects a document with a longer name (``jdk.xml.maxXMLNameLimit``).
-"""
 METADATA: Final = "metadata"
+
+# The elements whose attributes the parser keeps.
 _WITH_ATTRIBUTES: Final = ("port", "securePort", "dataCenterInfo")
-"""The elements whose attributes the parser keeps."""
 
 _NOT_IN_XML = re.compile("[^\t\n\r\x20-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 _SPECIAL = re.compile('[&<>"\r\t\n]')

@@ -13,56 +13,42 @@ from waypost._compat.sync.location import Location
 from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
 
-REQUESTS_MAX: Final = 8
-"""The maximum number of concurrent requests to a registry, not counting watches.
+REQUESTS_MAX: Final = 8  # Concurrent requests besides watches. A sync must not overload a registry.
+TIMEOUT_S: Final = 30.0  # For a request. It must exceed the wait of Consul's blocking queries.
 
-The limit prevents a sync from overloading the registry.
-"""
-TIMEOUT_S: Final = 30.0
-"""The timeout for a request to a registry.
-
-The timeout must be longer than the wait time of Consul's blocking queries.
-"""
+# The reason that a backend gives when it refuses to overwrite or delete an original.
 NOT_A_COPY: Final = (
     "The registry has an entry with the same key that the sync did not write. Remove that entry "
     "if it is obsolete."
 )
-"""The reason that a backend gives when it refuses to overwrite or delete an original."""
-_UNREADABLE_MAX: Final = 1_000
-"""The maximum number of malformed entries to track.
 
-The limit bounds memory use when a watched key prefix contains a lot of unrelated data.
-"""
+_UNREADABLE_MAX: Final = 1_000  # Bounds the memory if a watched key prefix has much unrelated data.
 
 
 class Backend(ABC):
     """A connection to a registry, with a continuously updated view of the registry's instances."""
 
-    lag_s = 3.0
-    """The maximum time for a write to become visible in ``services``, in seconds."""
+    lag_s = 3.0  # The maximum time for a write to become visible in `services`, in seconds.
 
     def __init__(self, location: Location) -> None:
         self.location = location
         self.name = location.name
         self.backend_type = location.backend_type
+        # True once `name` is final. Some backends must first fetch the name from the server.
         self.is_named = True
-        """True once ``name`` is final. Some backends must first fetch the name from the server."""
         self.services: Services = {}
         self.is_current = False
+        # The name of the source registry if this backend is a sync's target, otherwise None.
         self.copies_from: str | None = None
-        """The name of the source registry if this backend is a sync's target, otherwise None."""
+        # A predicate for the services that the sync covers. Only their copies are renewed.
         self.is_selected: Callable[[ServiceName], bool] = lambda _: True
-        """A predicate for the services that the sync covers. Only their copies are renewed."""
+        # The number of times `follow` has failed. Backends use this count to try a different server
+        # address on each attempt.
         self.attempts = 0
-        """The number of times ``follow`` has failed.
-
-        Backends use this count to try a different server address on each attempt.
-        """
+        # The parse error for each entry that is not a valid instance, keyed by the entry's name.
         self.unreadable: dict[str, str] = {}
-        """The parse error for each entry that is not a valid instance, keyed by the entry's name.
-        """
+        # The callbacks that receive the names of the changed services.
         self.listeners: list[Callable[[Iterable[ServiceName]], None]] = []
-        """The callbacks that receive the names of the changed services."""
 
     @abstractmethod
     async def follow(self) -> None:

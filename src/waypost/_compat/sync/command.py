@@ -23,17 +23,11 @@ lazy from waypost._compat.sync.location import parse_location
 lazy from waypost._compat.sync.loop import Sync
 lazy from waypost.model import NO_PORT, Instance
 
+# The default of `--hold`. If the source registry restarts and loses its instances, five minutes is
+# enough for the providers to register again.
 HOLD: Final = "5m"
-"""The default value of ``--hold``.
 
-If the source registry restarts and loses its instances, five minutes is enough for the providers to
-register again.
-"""
-ROWS_MAX: Final = 200
-"""The maximum number of rows to print in a table.
-
-The limit avoids flooding the terminal. It does not apply to JSON output.
-"""
+ROWS_MAX: Final = 200  # A table must not flood the terminal. JSON output has no limit.
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 

@@ -11,13 +11,8 @@ from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.sync")
 
-WARNING_CHARS_MAX: Final = 600
-"""The maximum length of a warning.
-
-Warnings are truncated because they may quote arbitrarily long data from a registry.
-"""
-NAMES_MAX: Final = 10
-"""The maximum number of further names in a warning. More would not fit in ``WARNING_CHARS_MAX``."""
+WARNING_CHARS_MAX: Final = 600  # A warning may quote arbitrarily long data from a registry.
+NAMES_MAX: Final = 10  # The further names in a warning. More would not fit in its length.
 
 Topic = Literal["unreachable", "write_failed", "held", "skipped", "unreadable"]
 
@@ -28,8 +23,8 @@ class CurrentWarnings:
     def __init__(self, on_change: Callable[[list[str]], None]) -> None:
         self._on_change = on_change
         self._texts: dict[tuple[Topic, Backend], str] = {}
+        # The reason that was last logged for each service with skipped instances, by target.
         self._skip_reasons: dict[Backend, dict[ServiceName, str]] = {}
-        """The reason that was last logged for each service with skipped instances, by target."""
 
     @property
     def has_failure(self) -> bool:

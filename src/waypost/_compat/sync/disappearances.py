@@ -9,30 +9,24 @@ ignored.
 from collections import deque
 from typing import Final, NamedTuple
 
+# The window in which disappeared instances are counted. It is long, because leases expire gradually
+# after a network failure.
 WINDOW_S: Final = 30.0
-"""The time window in which disappeared instances are counted.
 
-The window is long because, after a network failure, leases expire gradually instead of all at the
-same time.
-"""
+# The fewest removed instances that count as a mass disappearance. A small deployment can thus scale
+# down without a delay of the deletions.
 MANY: Final = 10
-"""The minimum number of removed instances that counts as a mass disappearance.
 
-With this minimum, a small deployment can scale down without the sync delaying the deletions.
-"""
+# The lower minimum after an outage, when the registry may have restarted without its data.
 _MANY_AFTER_OUTAGE: Final = 2
-"""The lower minimum after an outage, when the registry may have restarted without its data."""
+
+# The number of instances that must disappear within `DOUBT_S` for deletions to be delayed. It is
+# common for fewer instances to disappear together in normal operation.
 SEVERAL: Final = 5
-"""The number of instances that must disappear within ``DOUBT_S`` for deletions to be delayed.
 
-It is common for fewer instances to disappear together in normal operation.
-"""
+# How long deletions are delayed after `SEVERAL` instances have disappeared. The delay lets the sync
+# see whether more instances disappear, which would suggest a registry failure.
 DOUBT_S: Final = 2.0
-"""How long deletions are delayed after ``SEVERAL`` instances have disappeared.
-
-The delay lets the sync see whether more instances disappear, which would suggest a registry
-failure.
-"""
 
 
 class _Counts(NamedTuple):
@@ -42,15 +36,14 @@ class _Counts(NamedTuple):
 
 class _PastCounts(NamedTuple):
     counts: _Counts
-    until_s: float
-    """The time at which other counts replaced these."""
+    until_s: float  # When other counts replaced these.
 
 
 class Disappearances:
     def __init__(self) -> None:
         self._counts = _Counts(in_source=0, migrated=0)
+        # The earlier counts of the last `WINDOW_S`, oldest first.
         self._history: deque[_PastCounts] = deque()
-        """The earlier counts of the last ``WINDOW_S``, oldest first."""
 
     def record(self, in_source: int, migrated: int, now_s: float) -> None:
         """Record the current counts, and forget those that have left the window."""
@@ -105,10 +98,9 @@ class MigrationEstimate:
     def __init__(self) -> None:
         self._in_source = 0
         self._in_target = 0
-        self._source_baseline = 0
-        """The source's count when the baselines were last reset."""
+        self._source_baseline = 0  # The source's count when the baselines were last reset.
+        # The target's smallest count since that reset, or None if a reset is due.
         self._target_baseline: int | None = None
-        """The target's smallest count since that reset, or None if a reset is due."""
 
     def update(self, *, in_source: int, in_target: int) -> None:
         """Record the current counts. ``in_target`` excludes the instances that the sync wrote."""

@@ -15,8 +15,8 @@ from waypost._compat.sync.entries import BackendEntry, SyncStep
 
 log = logging.getLogger("waypost.sync")
 
+# Metadata keys that identify an instance of a Dubbo application.
 _APPLICATION_KEYS: Final = ("dubbo.endpoints", "dubbo.metadata.revision")
-"""Metadata keys that identify an instance of a Dubbo application."""
 
 
 async def missing_mappings(source: Backend, target: Backend) -> list[SyncStep]:

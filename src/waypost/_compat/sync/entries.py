@@ -29,16 +29,17 @@ from waypost.model import (
 )
 from waypost.model._limits import ID_CHARS_MAX
 
+# The exceptions that translating a malformed entry can raise.
 UNREADABLE: Final = (Invalid, ValueError, RecursionError, msgspec.MsgspecError)
-"""The exceptions that translating a malformed entry can raise."""
-MARK: Final = "waypost-sync"
-"""The metadata key that marks an instance as synced from another registry.
 
-The value is a comma-separated list of the registries that the instance has passed through, starting
-with the one where it was first registered.
-"""
+# The metadata key that marks an instance as synced from another registry. The value is a
+# comma-separated list of the registries that the instance has passed through, starting with the one
+# where it was first registered.
+MARK: Final = "waypost-sync"
+
+# The metadata key that stores a synced instance's id in registries without instance ids.
 ID_KEY: Final = "waypost-id"
-"""The metadata key that stores a synced instance's id in registries without instance ids."""
+
 _NOT_IN_ID: Final = re.compile(r"^[^A-Za-z0-9]|[^A-Za-z0-9._:@-]")
 
 
@@ -48,20 +49,18 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
     The fields are not validated and may exceed Waypost's size limits.
     """
 
+    # The key that identifies the instance within its service, in the registry that stores it.
     key: str
-    """The key that identifies the instance within its service, in the registry that stores it."""
     instance: Instance
     health: Health = "passing"
+    # The service name exactly as the registry stores it, if several spellings are possible.
     spelling: str = ""
-    """The service name exactly as the registry stores it, if several spellings are possible."""
+    # The reason why the instance cannot be copied to any registry, or "" if it can be copied.
     problem: str = ""
-    """The reason why the instance cannot be copied to any registry, or "" if it can be copied."""
+    # Whether the registry withholds calls from the instance while other instances can serve. Copies
+    # of a spare are written as critical. The spare's own `health` is left as the registry stores
+    # it, because the spare may itself be a copy, whose sync would rewrite a differing health.
     is_spare: bool = False
-    """Whether the registry withholds calls from the instance while other instances can serve.
-
-    Copies of a spare are written as critical. The spare's own ``health`` is left as the registry
-    stores it, because the spare may itself be a copy, whose sync would rewrite a differing health.
-    """
 
     @property
     def path(self) -> list[str]:
@@ -90,8 +89,7 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
         return self.health in ("passing", "warning") and self.instance.weight != 0
 
 
-Entries = dict[str, BackendEntry]
-"""The entries of one service, by key."""
+Entries = dict[str, BackendEntry]  # Those of one service, by key.
 Services = dict[ServiceName, Entries]
 
 
@@ -177,15 +175,14 @@ def split_address(address: str) -> tuple[str, int]:
 class SyncStep(msgspec.Struct, frozen=True, gc=False):
     """A difference between the source and target registries, and the action that resolves it."""
 
+    # `add`, `update` and `remove` are writes. The other two actions only report a difference:
+    # `hold` is a removal that is delayed, and `skip` is a write that is not possible.
     action: Literal["add", "update", "remove", "hold", "skip"]
-    """``add``, ``update`` and ``remove`` are writes. The other two actions only report a
-    difference: ``hold`` is a removal that is delayed, and ``skip`` is a write that is not possible.
-    """
+    # The entry that the target registry currently stores, or will store after the write.
     entry: BackendEntry
-    """The entry that the target registry currently stores, or will store after the write."""
     why: str
+    # The entry to write to the target registry. Only `add` and `update` steps have one.
     copy: BackendEntry | None = None
-    """The entry to write to the target registry. Only ``add`` and ``update`` steps have one."""
 
     @property
     def is_put(self) -> bool:

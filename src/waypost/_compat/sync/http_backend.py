@@ -17,20 +17,16 @@ from waypost._compat.sync.location import Location
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 from waypost.integrations.httpx._deferred_context import DeferredContext
 
+# The minimum pause between polls. A shorter one would sync changes sooner, but would send more
+# requests to the registry.
 POLL_S: Final = 0.5
-"""The minimum pause between polls.
 
-A shorter pause would sync changes sooner, but would send more requests to the registry.
-"""
+# The pause as a multiple of the last poll's duration, so that the sync polls about a quarter of the
+# time.
 _PAUSES_PER_READ: Final = 3
-"""The pause between polls, as a multiple of the time that the last poll took.
 
-With this value, the sync spends about a quarter of its time polling.
-"""
-_PAUSE_S_MAX: Final = 10
-"""The longest pause between polls, so that one slow poll does not delay changes for long."""
-CONNECT_S: Final = 3.0
-"""The connection timeout. A short timeout lets the sync quickly try the next server."""
+_PAUSE_S_MAX: Final = 10  # One slow poll must not delay changes for long.
+CONNECT_S: Final = 3.0  # Short, so that the sync quickly tries the next server.
 
 
 class HttpBackend(SingleWrites):
@@ -41,8 +37,7 @@ class HttpBackend(SingleWrites):
     registry from which the sync copies instances to this one (``copies_from``).
     """
 
-    root = ""
-    """The default base path of the API, used if the URL has no path."""
+    root = ""  # The base path of the API, if the URL has no path.
     _http: httpx2.AsyncClient
     headers: dict[str, str]
 

@@ -21,8 +21,11 @@ class _BackendType(NamedTuple):
     options: tuple[str, ...]
 
 
+# The URL options that concern the security of the connection.
 _ACCESS: Final = ("tls", "ca", "cert", "key", "insecure")
-"""The URL options that concern the security of the connection."""
+
+# The default port and the backend-specific URL options of each backend. All backends also accept
+# the `name` and `token-file` options.
 BACKENDS: Final[dict[str, _BackendType]] = {
     "consul": _BackendType(8500, (*_ACCESS, "dc")),
     "etcd": _BackendType(2379, (*_ACCESS, "layout")),
@@ -32,10 +35,8 @@ BACKENDS: Final[dict[str, _BackendType]] = {
     "waypost": _BackendType(8300, ()),
     "zookeeper": _BackendType(2181, (*_ACCESS, "layout")),
 }
-"""The default port and the backend-specific URL options of each backend.
 
-All backends also accept the ``name`` and ``token-file`` options.
-"""
+# The URL options that select which instances are synced, with their default values.
 _SCOPE: Final = {
     "dc": "",
     "namespace": "public",
@@ -44,7 +45,7 @@ _SCOPE: Final = {
     "layout": "grpc",
     "port": "",
 }
-"""The URL options that select which instances are synced, with their default values."""
+
 _URL: Final = re.compile(r"(\w+)://([^/?]*)([^?]*)\??(.*)")
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,99}")
 
@@ -53,11 +54,8 @@ class Location(msgspec.Struct, frozen=True):
     """A parsed registry URL. Use ``parse_location`` to create one."""
 
     backend_type: str
+    # The `host:port` of each server. Empty if the addresses come from a file or the environment.
     addresses: tuple[str, ...]
-    """The ``host:port`` of each server.
-
-    The tuple is empty if the addresses come from a file or the environment.
-    """
     path: str
     options: dict[str, str]
 

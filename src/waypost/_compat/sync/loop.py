@@ -32,26 +32,19 @@ from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.sync")
 
+# The backoff before reconnecting. A failed write is always retried after the first delay. Most
+# failures are brief, so the delay grows slowly. The cap lets syncing resume soon after a long
+# outage.
 RETRY: Final = Backoff(base_ms=500, cap_ms=5_000, growth=1.3)
-"""The backoff before reconnecting. A failed write is always retried after the first delay.
 
-Most failures are brief, so the delay grows slowly. The cap lets syncing resume soon after a long
-outage.
-"""
-GATHER_S: Final = 0.02
-"""The delay before comparing the registries, so that a burst of changes is handled as one batch."""
+GATHER_S: Final = 0.02  # The delay before a comparison, so that a burst of changes is one batch.
+
+# How often to check whether a pending retry or a delayed deletion is due. The interval is much
+# shorter than the retry and deletion delays, so it adds little latency.
 TICK_S: Final = 0.5
-"""How often to check whether a pending retry or a delayed deletion is due.
 
-The interval is much shorter than the retry and deletion delays, so it adds little latency.
-"""
-PROGRESS_S: Final = 5.0
-"""The interval between progress messages during a long sync.
-
-A shorter interval would flood the log.
-"""
-STEPS_PER_WRITE: Final = 2_000
-"""The maximum number of changes per ``Backend.write`` call. Progress is reported between calls."""
+PROGRESS_S: Final = 5.0  # Between the progress messages of a long sync. Less would flood the log.
+STEPS_PER_WRITE: Final = 2_000  # Progress is reported between two calls of `Backend.write`.
 
 
 @asynccontextmanager
@@ -124,16 +117,15 @@ class OneWaySync:
         self._hold_s = hold_s
         self._reconciler = Reconciler(source, target, hold_s)
 
-        self._changed: set[ServiceName] = set()
-        """The services to compare in the next round."""
+        self._changed: set[ServiceName] = set()  # The services to compare in the next round.
         self._wake = asyncio.Event()
+        # The `hold` and `skip` steps of each service, which are the remaining differences.
         self._unresolved: dict[ServiceName, list[SyncStep]] = {}
-        """The ``hold`` and ``skip`` steps of each service, which are the remaining differences."""
+        # The last seen `attempts` of both backends, which grow with each failed connection.
         self._source_attempts = 0
         self._target_attempts = 0
-        """The last seen ``attempts`` of both backends, which grow with each failed connection."""
+        # A timeout without a deadline around the write in progress, for `abort_write`.
         self._running_write: asyncio.Timeout | None = None
-        """A timeout without a deadline around the write in progress, for ``abort_write``."""
 
     async def run(self, on_round_done: Callable[[Backend, Backend, int], None]) -> None:
         """Sync until the task is canceled.
@@ -320,13 +312,11 @@ class Sync:
         target.is_selected = self._selection.includes
 
         self._warnings = CurrentWarnings(on_change=self._report_warnings)
-        self._writers: dict[Backend, OneWaySync] = {}
-        """The running directions, by their target."""
-        self._synced: set[Backend] = set()
-        """The targets whose initial sync has finished."""
+        self._writers: dict[Backend, OneWaySync] = {}  # The running directions, by their target.
+        self._synced: set[Backend] = set()  # The targets whose initial sync has finished.
         self.on_warnings: Callable[[list[str]], None] = lambda _: None
+        # A callback that receives the source and target once their initial sync has finished.
         self.on_ready: Callable[[Backend, Backend], None] = lambda _source, _target: None
-        """A callback that receives the source and target once their initial sync has finished."""
 
     @property
     def is_failing(self) -> bool:

@@ -19,22 +19,17 @@ import msgspec
 
 from waypost._compat.sync.entries import BackendEntry, Entries, SyncStep, address_of
 
+# For a rejected write. Most rejections are permanent, so sooner rarely helps.
 RETRY_S: Final = 10.0
-"""The delay before retrying a rejected write.
 
-Most rejections are permanent, so retrying sooner would rarely help.
-"""
+# The number of consecutive writes without effect after which an instance is reported. A single
+# write may only appear to be lost, because the target registry was slow to show it.
 LOST_WRITES_MIN: Final = 2
-"""The number of consecutive writes without effect after which an instance is reported.
 
-A single write may only appear to be lost, because the target registry was slow to show it.
-"""
+# The delay before repeating an update that was reported to have no effect. The usual cause is that
+# an operator has overridden the existing copy, which can last for days. A change to the original or
+# to the copy ends the delay.
 LOST_RETRY_S: Final = 300.0
-"""The delay before repeating an update that was reported to have no effect.
-
-The usual cause is that an operator has overridden the existing copy, which can last for days. A
-change to the original or to the copy ends the delay.
-"""
 
 
 class _Write(msgspec.Struct, frozen=True, gc=False):
@@ -42,10 +37,9 @@ class _Write(msgspec.Struct, frozen=True, gc=False):
 
     step: SyncStep
     until_s: float
-    refusal: str
-    """The reason why the target rejected the write, or "" if it accepted the write."""
+    refusal: str  # Why the target rejected the write, or "" if it accepted the write.
+    # For an update that is often lost, the outdated copy that the target keeps showing.
     stuck_copy: BackendEntry | None = None
-    """For an update that is often lost, the outdated copy that the target keeps showing."""
 
     @property
     def is_removal(self) -> bool:
@@ -79,8 +73,8 @@ class RecentWrites:
 
     def __init__(self) -> None:
         self._writes: dict[str, _Write] = {}
+        # The number of consecutive writes that the target registry accepted but never showed.
         self._lost_counts: dict[str, int] = {}
-        """The number of consecutive writes that the target registry accepted but never showed."""
 
     @property
     def has_pending(self) -> bool:

@@ -43,29 +43,26 @@ from waypost._compat.sync.recent_writes import RecentWrites
 from waypost.errors import Invalid
 from waypost.model import ServiceName
 
+# The number of services without instances whose spelling is retained. It is enough for the services
+# that restart together, and uses about 200 KB.
 FORMER_SPELLINGS_MAX: Final = 1_024
-"""The number of services without instances whose spelling is retained.
 
-It is enough for the services that restart together, and uses about 200 KB.
-"""
-
+# The registry in which an instance was first registered, and the instance's address.
 _Origin = tuple[str, str]
-"""The registry in which an instance was first registered, and the instance's address."""
-_Route = tuple[int, list[str]]
-"""The length of a copy's path, and the path. Shorter routes sort first."""
 
+# The length of a copy's path, and the path. Shorter routes sort first.
+_Route = tuple[int, list[str]]
+
+# The instance fields that the reason for an `update` step can name.
 _FIELDS: Final = ("id", "name", "host", "port", "weight", "zone", "version", "tags", "ports")
-"""The instance fields that the reason for an ``update`` step can name."""
 
 
 class Spellings:
     def __init__(self) -> None:
         self._current: dict[ServiceName, str] = {}
+        # The spellings of services without instances, oldest first. They are retained because
+        # consumers still look such a service up by the same name.
         self._former: dict[ServiceName, str] = {}
-        """The spellings of services without instances, oldest first.
-
-        They are retained because consumers still look such a service up by the same name.
-        """
 
     def choose(
         self, name: ServiceName, *, copies: Iterable[BackendEntry], others: Iterable[BackendEntry]
@@ -111,8 +108,7 @@ class BackendView(Protocol):
     name: str
     backend_type: str
     services: Services
-    lag_s: float
-    """The maximum time for a write to become visible in ``services``, in seconds."""
+    lag_s: float  # The maximum time for a write to become visible in `services`, in seconds.
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
         """Return the entry that the registry would return after ``copy`` is written.
@@ -131,10 +127,9 @@ class PreparedCopy(msgspec.Struct, frozen=True, gc=False):
 
     original: BackendEntry
     copy: BackendEntry
+    # The copy as the target would report it, or None if the target would omit or reject it.
     stored: BackendEntry | None
-    """The copy as the target would report it, or None if the target would omit or reject it."""
-    refusal: str = ""
-    """The reason why the target cannot store the copy, or "" if it can."""
+    refusal: str = ""  # Why the target cannot store the copy, or "" if it can.
 
 
 class WantedCopy(msgspec.Struct, frozen=True, gc=False):
@@ -262,14 +257,12 @@ class _RemovalTimer(msgspec.Struct, gc=False):
 class _ServiceState(msgspec.Struct):
     """The reconciler's state for one service. All dictionaries are indexed by entry key."""
 
+    # The source's entries, except for unusable ones and those that came through the target.
     prepared: dict[str, PreparedCopy] = {}
-    """The source's entries, except for unusable ones and those that came through the target."""
+    # The source entries that have a `problem`. They count as missing from the source.
     unusable: list[BackendEntry] = []
-    """The source entries that have a ``problem``. They count as missing from the source."""
-    copies: Entries = {}
-    """The entries in the target registry that were synced from the source registry."""
-    others: Entries = {}
-    """The entries in the target registry that were not synced from the source registry."""
+    copies: Entries = {}  # The target's entries that were synced from the source.
+    others: Entries = {}  # The target's remaining entries.
     removal_timers: dict[str, _RemovalTimer] = {}
     writes: RecentWrites = msgspec.field(default_factory=RecentWrites)
     migration: MigrationEstimate = msgspec.field(default_factory=MigrationEstimate)
@@ -285,19 +278,18 @@ class Reconciler:
     def __init__(self, source: BackendView, target: BackendView, hold_s: float) -> None:
         self._source = source
         self._target = target
+        # The delay for removals after many originals have disappeared together.
         self._hold_s = hold_s
-        """The delay for removals after many originals have disappeared together."""
         self._services: dict[ServiceName, _ServiceState] = {}
         self._spellings = Spellings()
+        # The services with a recent write or a delayed removal, which need a later comparison.
         self._waiting: set[ServiceName] = set()
-        """The services with a recent write or a delayed removal, which need a later comparison."""
+        # The services that must be compared again because the target just rejected an update.
         self._outdated: set[ServiceName] = set()
-        """The services that must be compared again because the target just rejected an update."""
         self._disappearances = Disappearances()
-        self._is_first = True
-        """True until the instances have been counted for the first time."""
+        self._is_first = True  # True until the instances have been counted for the first time.
+        # Whether the source has been unreachable since the previous comparison.
         self._source_was_away = False
-        """Whether the source has been unreachable since the previous comparison."""
 
     @property
     def is_waiting(self) -> bool:

@@ -17,11 +17,9 @@ class ServiceSelection:
     def __init__(self, patterns: Sequence[str], backends: Sequence[Backend]) -> None:
         self._patterns = [pattern.lower() for pattern in patterns]
         self._backends = backends
+        # The `--service` patterns that matched each service. Matches are cached, so that a service
+        # remains selected after its last instance is removed.
         self._matches: dict[ServiceName, list[str]] = {}
-        """The ``--service`` patterns that matched each service.
-
-        Matches are cached, so that a service remains selected after its last instance is removed.
-        """
 
     def select(self, names: Iterable[ServiceName]) -> list[ServiceName]:
         return [name for name in names if self.includes(name)]

@@ -63,14 +63,17 @@ from waypost._compat.xds.report_reader import (
 from waypost._compat.xds.schema import parse
 from waypost._server.runtime.chunking import Steps
 
+# The instance, the status and the latency bucket of an abandoned attempt.
 _Attempt = tuple[Target, str, int]
-"""The instance, the status and the latency bucket of an abandoned attempt."""
-_ALREADY_COUNTED = RETRACTED
-"""The marker that replaces the bucket of an attempt that has already counted as a success."""
 
+# The marker that replaces the bucket of an attempt that has already counted as a success.
+_ALREADY_COUNTED = RETRACTED
+
+# The causes of a call that Envoy has failed without an attempt.
 NO_INSTANCE = "no_instance"
 REFUSED = "refused"
-"""The causes of a call that Envoy has failed without an attempt."""
+
+# The cause that each response flag stands for. The first flag that is set applies.
 _CAUSES: Final = {
     "no_healthy_upstream": NO_INSTANCE,
     "no_cluster_found": NO_INSTANCE,
@@ -88,26 +91,31 @@ _CAUSES: Final = {
     "downstream_remote_reset": CANCELED,
     "downstream_protocol_error": CANCELED,
 }
-"""The cause that each response flag stands for. The first flag that is set applies."""
-_GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
-"""The status for each value of the ``grpc-status`` header. 0 is OK, whose status is empty."""
-_HEADERS_MAX: Final = 16
-"""How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one."""
 
-_DOWNSTREAM_END = 6
-_UPSTREAM_PERIODIC = 8
-_UPSTREAM_END = 9
-"""The values of ``AccessLogType`` for a call, an open attempt and a finished attempt."""
+# The status for each value of the `grpc-status` header. 0 is OK, whose status is empty.
+_GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.StatusCode} | {b"0": ""}
+
+# How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one.
+_HEADERS_MAX: Final = 16
+
+# The values of `AccessLogType`.
+_DOWNSTREAM_END = 6  # A call.
+_UPSTREAM_PERIODIC = 8  # An open attempt.
+_UPSTREAM_END = 9  # A finished attempt.
+
+# The number of overdue attempts that one reader remembers. Further ones count in every period.
 OVERDUE_MAX: Final = 256
-"""The number of overdue attempts that one reader remembers. Further ones count in every period."""
+
+# The number of open responses that one reader remembers (200 KB). Others count when they end.
 STREAMS_MAX: Final = 2_048
-"""The number of open responses that one reader remembers (200 KB). Others count when they end."""
-_UPGRADED: Final = 101
-"""The HTTP status "Switching Protocols", with which a WebSocket connection begins."""
+
+_UPGRADED: Final = 101  # The HTTP status "Switching Protocols", which begins a WebSocket.
+
+# The number of entries that take as long to read as finding the instance at an address.
 _LOOKUP_COST: Final = 4
-"""The number of entries that take as long to read as finding the instance at an address."""
+
+# The age that an entry can have on arrival. By default, Envoy sends its buffer every second.
 _BUFFERED_MS: Final = 2_000
-"""The age that an entry can have on arrival. By default, Envoy sends its buffer every second."""
 
 
 class AbandonedAttempts:
@@ -210,13 +218,11 @@ class AccessLogs(ReportReader):
     def __init__(self, addresses_of: AddressesOf, namespace: str = "") -> None:
         super().__init__(addresses_of, namespace)
         self._abandoned = AbandonedAttempts()
+        # The hashed start times of the attempts that were counted as overdue, oldest first.
         self._overdue: dict[int, None] = {}
-        """The hashed start times of the attempts that were counted as overdue, oldest first."""
+        # The time of the latest entry of each open stream that was counted, oldest first. The key
+        # is a hash of the stream's target and start time.
         self._open_streams: dict[int, float] = {}
-        """The time of the latest entry of each open stream that was counted, oldest first.
-
-        The key is a hash of the stream's target and start time.
-        """
 
     @property
     def size(self) -> int:

@@ -36,12 +36,15 @@ from waypost._compat.xds.options import XDS_PORT, XDS_TLS_PORT
 from waypost._server.pki.private_files import replace_private
 from waypost.model import validate_namespace
 
+# The languages whose gRPC library accepts several addresses in one target.
 _WITH_LISTS: Final = ("python", "node")
-"""The languages whose gRPC library accepts several addresses in one target."""
+
+# The languages whose gRPC library reads the certificates that a bootstrap file names.
 _WITH_CERTIFICATES: Final = ("python", "go")
-"""The languages whose gRPC library reads the certificates that a bootstrap file names."""
+
+# How long a node may take to present its certificate. The check only produces a warning.
 _PROBE_S: Final = 2.0
-"""How long a node may take to present its certificate. The check only produces a warning."""
+
 _AN_AGENT: Final = f"an agent ('waypost agent --xds-port {XDS_PORT}') without --server and --tls"
 _USE_AGENT_OR_DNS_NAME: Final = f"Use {_AN_AGENT}, or pass one DNS name for all nodes as --server."
 

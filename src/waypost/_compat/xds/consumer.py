@@ -21,22 +21,19 @@ from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.model import ServiceName
 
+# The number of services above which a client is considered a proxy. The dependency graph omits
+# proxies, because it would have to connect them to every service.
 _PROXY_SERVICES: Final = 64
-"""The number of services above which a client is considered a proxy.
-
-The dependency graph omits proxies, because it would have to connect them to every service.
-"""
 
 
 class AdmittedClient(NamedTuple):
-    principal: Principal | None
-    """The client's identity and grants, or None if the stream has unrestricted access."""
+    principal: Principal | None  # None if the stream has unrestricted access.
+    # The client's address, and the account that the stream's memory and CPU time count toward.
     info: ClientInfo
-    """The client's address, and the account that the stream's memory and CPU time count toward."""
+    # A function that raises an error once the stream must end. The stream calls it regularly.
     check_access: Callable[[], None]
-    """A function that raises an error once the stream must end. The stream calls it regularly."""
+    # The namespace of the names that specify none, unless the client selects another.
     namespace: str
-    """The namespace of the names that specify none, unless the client selects another."""
 
 
 class XdsConsumer:
@@ -53,12 +50,11 @@ class XdsConsumer:
         self._principal = principal
         self._identity = identity_name(principal)
         self._name = ""
-        self._services: set[ServiceName] = set()
-        """The subscribed services that the client may see."""
+        self._services: set[ServiceName] = set()  # The subscribed services that the client may see.
+        # The subscribed services that the client may not see.
         self._denied: set[ServiceName] = set()
-        """The subscribed services that the client may not see."""
+        # The services for which the dependency graph currently lists this client.
         self._in_graph: set[ServiceName] = set()
-        """The services for which the dependency graph currently lists this client."""
         # An xDS client cannot report its load-balancing decisions.
         self._consumer = Consumer(
             self._identity, lambda: self._identity or self._name or "xds", lambda: None

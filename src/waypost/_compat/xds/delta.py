@@ -35,27 +35,28 @@ from waypost._compat.xds.resources import (
 from waypost._compat.xds.stream import XdsStream
 from waypost._compat.xds.subscription import WILDCARD, Subscription
 
-_GONE = ""
-"""The version recorded for a resource that has been reported as removed."""
+_GONE = ""  # The version recorded for a resource that has been reported as removed.
+
+# The version recorded for a resource that must be resent even if the client has it.
 _UNKNOWN = "unknown"
-"""The version recorded for a resource that must be resent even if the client has it."""
+
+# The length above which a client's version is not stored. Resource versions are much shorter.
 _VERSION_CHARS_MAX = 64
-"""The length above which a client's version is not stored. Resource versions are much shorter."""
 
 
 class DeltaRequest(msgspec.Struct, frozen=True, gc=False):
     kind: Kind
     subscribe: tuple[str, ...] = ()
     unsubscribe: tuple[str, ...] = ()
+    # The resource versions that the client kept from an earlier stream, keyed by name.
     initial: dict[str, str] = {}
-    """The resource versions that the client kept from an earlier stream, keyed by name."""
     nonce: str = ""
     error: str | None = None
     namespace: str = ""
 
 
+# A subscription that tracks the version of each resource that the client has.
 _DeltaSubscription = Subscription[str]
-"""A subscription that tracks the version of each resource that the client has."""
 
 
 class DeltaStream(XdsStream[_DeltaSubscription]):

@@ -35,13 +35,11 @@ from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Instance, Record
 
-_WEIGHTS_SUM_MAX: Final = 2**32 - 1
-"""The maximum sum of endpoint weights. Clients require the sum to fit in a uint32."""
-_FRACTION: Final = 1000
-"""The factor that converts fractional weights to integers, preserving three decimal places."""
+_WEIGHTS_SUM_MAX: Final = 2**32 - 1  # Clients require the sum to fit in a uint32.
+_FRACTION: Final = 1000  # Converts weights to integers, and preserves three decimal places.
 
+# The site, the zone, the registered weight and the version that a locality's endpoints share.
 _Group = tuple[str, str, int, str]
-"""The site, the zone, the registered weight and the version that a locality's endpoints share."""
 
 
 class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
@@ -51,8 +49,7 @@ class XdsEndpoint(msgspec.Struct, frozen=True, gc=False):
     port: int
     weight: int
     uses_tls: bool = False
-    for_grpc: XdsEndpoint | None = None
-    """The endpoint for gRPC calls, if they use another port."""
+    for_grpc: XdsEndpoint | None = None  # The endpoint for gRPC calls, if they use another port.
 
 
 class Locality(msgspec.Struct, frozen=True, gc=False):
@@ -60,8 +57,7 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     sub_zone: str
     weight: int
     endpoints: tuple[XdsEndpoint, ...]
-    site: str = ""
-    """The site, which is sent as the xDS region. It is empty for the local site."""
+    site: str = ""  # Sent as the xDS region. It is empty for the local site.
 
 
 def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[list[Locality]]:

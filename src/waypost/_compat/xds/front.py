@@ -24,19 +24,18 @@ from waypost._server.transport.relay import QuietStreamProtocol, relay
 from waypost.errors import Denied, Overloaded
 
 INNER_HOST: Final = "127.0.0.1"
-SILENT_S: Final = 5.0
-"""How long a client must have been silent for the end of its stream to count as involuntary.
 
-gRPC closes a connection 10 s after an unanswered ping, which it may send after any message.
-"""
+# How long a client must have been silent for the end of its stream to count as involuntary. gRPC
+# closes a connection 10 s after an unanswered ping, which it may send after any message.
+SILENT_S: Final = 5.0
 
 
 class _Reader(asyncio.StreamReader):
     """A reader that records when it last heard from the client."""
 
     last_heard_s = 0.0
+    # Whether this side has closed the connection. If so, an EOF is no sign of the client.
     is_closed_locally = False
-    """Whether this side has closed the connection. If so, an EOF is no sign of the client."""
 
     def feed_data(self, data: Iterable[SupportsIndex]) -> None:
         self.last_heard_s = time.monotonic()
@@ -53,8 +52,7 @@ class FrontClient:
 
     def __init__(self, client_info: ClientInfo, certificate: bytes, reader: _Reader) -> None:
         self.client_info = client_info
-        self.certificate = certificate
-        """The client's DER certificate, or empty bytes if it presented none."""
+        self.certificate = certificate  # In DER, or empty if the client presented none.
         self._streams = 0
         self._reader = reader
         self._is_aborted = False
@@ -104,10 +102,8 @@ class Front:
         inner_port: int,
         context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
-        self._context = context
-        """Returns the current TLS context, or None for a port without TLS."""
-        self._clients: dict[str, FrontClient] = {}
-        """The connected clients, keyed by the peer string that gRPC reports."""
+        self._context = context  # Returns the current TLS context, or None for a port without TLS.
+        self._clients: dict[str, FrontClient] = {}  # By the peer string that gRPC reports.
         self._connection_tracker = connection_tracker
         self._inner_port = inner_port
         self._tasks: set[asyncio.Task[None]] = set()

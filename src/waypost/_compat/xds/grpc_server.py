@@ -45,20 +45,20 @@ _OPTIONS: Final = (
     ("grpc.http2.bdp_probe", 0),
     ("grpc.max_receive_message_length", XDS_REQUEST_BYTES_MAX),
 )
+
+# xDS connections are limited to 1/16 of the open-file limit. The gRPC library accepts the
+# connections to a node's plaintext port, so the node cannot count them. A connection that is
+# relayed by `front.Front`, such as one with TLS, needs four descriptors. xDS can therefore use at
+# most a quarter of all descriptors.
 _FILES_SHARE: Final = 16
-"""The divisor that limits xDS connections to 1/16 of the open-file limit.
 
-The gRPC library accepts the connections to a node's plaintext port, so the node cannot count them.
-A connection that is relayed by ``front.Front``, such as one with TLS, needs four descriptors. xDS
-can therefore use at most a quarter of all descriptors.
-"""
+# How long a client may leave a large response unread. The HTTP server has the same timeout.
 _WRITE_S: Final = 30.0
-"""How long a client may leave a large response unread. The HTTP server has the same timeout."""
-_ROOM_S: Final = 0.1
-"""How often a stream checks whether the other streams of its client have read their responses.
 
-The interval is short compared with the time that those responses need.
-"""
+# How often a stream checks whether the other streams of its client have read their responses. The
+# interval is short compared with the time that those responses need.
+_ROOM_S: Final = 0.1
+
 _STATUSES: Final[dict[type[Exception], grpc.StatusCode]] = {
     Overloaded: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Unauthenticated: grpc.StatusCode.UNAUTHENTICATED,
@@ -66,14 +66,13 @@ _STATUSES: Final[dict[type[Exception], grpc.StatusCode]] = {
     Invalid: grpc.StatusCode.INVALID_ARGUMENT,
     Exception: grpc.StatusCode.UNAVAILABLE,
 }
-"""The gRPC status for each class of error."""
-_UNREAD: Final = "bytes of unread xDS responses"
-"""The name of the limit under which ``room_for`` counts responses."""
-STOP_S: Final = 0.2
-"""The time that the gRPC server waits for open streams during shutdown.
 
-An xDS stream stays open indefinitely, so a longer wait would only delay the shutdown.
-"""
+# The name of the limit under which `room_for` counts responses.
+_UNREAD: Final = "bytes of unread xDS responses"
+
+# The time that the gRPC server waits for open streams during shutdown. An xDS stream stays open
+# indefinitely, so a longer wait would only delay the shutdown.
+STOP_S: Final = 0.2
 
 Context = grpc.aio.ServicerContext[bytes, bytes]
 Handler = Callable[[Context], Awaitable[None]]

@@ -21,11 +21,11 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
 
-_AGE_S_MAX: Final = 3600
-"""The longest period of a report. The node retains no older traffic."""
+_AGE_S_MAX: Final = 3600  # The longest period of a report. The node retains no older traffic.
 _SUCCESS: Final = ""
+
+# The number of log entries that take as long to read as a cluster or a locality.
 _ITEM_COST: Final = 2
-"""The number of log entries that take as long to read as a cluster or a locality."""
 
 
 class LoadReports(ReportReader):

@@ -32,10 +32,10 @@ HTTP1: Final = ""
 HTTP2: Final = "h2"
 GRPC: Final = "grpc"
 
+# The text before the cluster in a route's name, which distinguishes it from Envoy's own routes.
 ROUTE_PREFIX: Final = "waypost:"
-"""The text before the cluster in a route's name, which distinguishes it from Envoy's own routes."""
-_CACHED: Final = 512
-"""The number of parsed names to cache. One step of a stream parses each of its names many times."""
+
+_CACHED: Final = 512  # One step of a stream parses each of its names many times.
 
 
 def service_of(name: str) -> ServiceName:

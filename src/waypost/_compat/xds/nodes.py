@@ -2,9 +2,7 @@
 
 from typing import Final
 
+# The text before the namespace in `node.cluster`. Envoy and every gRPC library send that field on
+# all of their streams. A gRPC bootstrap file cannot set headers, and `node.metadata` can be slow to
+# parse.
 NAMESPACE_PREFIX: Final = "namespace:"
-"""The text before the namespace in ``node.cluster``.
-
-Envoy and every gRPC library send that field on all of their streams. A gRPC bootstrap file cannot
-set headers, and ``node.metadata`` can be slow to parse.
-"""

@@ -6,9 +6,9 @@ import click
 
 from waypost._cli.options import PORT, TLS_PORT
 
+# Both ports match Consul's, so existing firewall rules keep working.
 XDS_PORT: Final = 8502
 XDS_TLS_PORT: Final = 8503
-"""Both ports match Consul's, so existing firewall rules keep working."""
 
 OPTIONS: Final = (
     click.Option(

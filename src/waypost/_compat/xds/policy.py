@@ -32,10 +32,11 @@ from waypost._client.balance.outliers import EJECTED_NS, EJECTED_NS_MAX
 from waypost._compat.xds.names import GRPC, HTTP1, HTTP2, Variant
 from waypost._compat.xds.schema import Message, class_of, duration, pack
 
+# How often a retry picks again to find another instance, which may have only a small share.
 _PICKS_PER_RETRY: Final = 20
-"""How often a retry picks again to find another instance, which may have only a small share."""
+
+# The longest path that may become a regular expression, which Envoy limits to 100 instructions.
 _REGEX_GLOB_CHARS_MAX: Final = 80
-"""The longest path that may become a regular expression, which Envoy limits to 100 instructions."""
 
 _OTHER_HOST: Final = "envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate"
 _IS_GRPC: Final = {"name": "content-type", "string_match": {"prefix": "application/grpc"}}
@@ -46,51 +47,49 @@ _IS_IDEMPOTENT: Final = {
 _HAS_IDEMPOTENCY_KEY: Final = {"name": "idempotency-key", "present_match": True}
 _ANY_PATH: Final[Message] = {"prefix": ""}
 
-CONNECT_TIMEOUT_S: Final = 5
-"""The timeout for connecting to an instance. It matches Envoy's default."""
+CONNECT_TIMEOUT_S: Final = 5  # Envoy's default.
+
+# How long Envoy keeps an idle HTTP/1.1 connection. uvicorn and Node close theirs after 5 s, and a
+# request sent at that moment would fail.
 _IDLE_CONNECTION_S: Final = 4
-"""How long Envoy keeps an idle HTTP/1.1 connection.
 
-uvicorn and Node close theirs after 5 s, and a request sent at that moment would fail.
-"""
+# Replaces the default limit of 1,024 calls. Every client's integers can hold the value.
 _UNLIMITED: Final = 2**31 - 1
-"""Replaces the default limit of 1,024 calls. Every client's integers can hold the value."""
+
+# The share of the open requests that may be retries. It matches Envoy's default.
 _RETRY_PERCENT: Final = 20
-"""The share of the open requests that may be retries. It matches Envoy's default."""
+
+# The number of open retries that are always allowed. A crash fails all requests on an instance at
+# once, which is more than 20% of a small service's.
 _RETRIES_OPEN_MIN: Final = 16
-"""The number of open retries that are always allowed.
 
-A crash fails all requests on an instance at once, which is more than 20% of a small service's.
-"""
-_CONNECT_FAILURES_TO_EJECT: Final = 2
-"""The failed connections in a row that eject an instance, as in the Python client."""
+_CONNECT_FAILURES_TO_EJECT: Final = 2  # In a row, as in the Python client.
+
+# The share of failed calls that ejects an instance. It is high, because clients do not compare the
+# instance with its peers, and gRPC counts statuses such as `NOT_FOUND` as failures.
 _FAILING_PERCENT: Final = 90
-"""The share of failed calls that ejects an instance.
 
-It is high, because clients do not compare the instance with its peers, and gRPC counts statuses
-such as ``NOT_FOUND`` as failures.
-"""
-_MEASURING_PERIOD_S: Final = 3
-"""The period over which the share of failed calls is measured."""
+_MEASURING_PERIOD_S: Final = 3  # The period over which the share of failed calls is measured.
+
+# The calls that an instance needs in one period, so that one bad request cannot eject it.
 _MEASURED_CALLS_MIN: Final = 5
-"""The calls that an instance needs in one period, so that one bad request cannot eject it."""
-_EJECTED_PERCENT_MAX: Final = 33
-"""The share of the instances that may be ejected. A general overload must not halve a service."""
-_SERVER_NAME_CHARS_MAX: Final = 255
-"""The longest TLS server name that Envoy accepts."""
-_RING_SIZE: Final = 4_096
-"""The number of entries in a hash ring, which is gRPC's limit.
 
-Without a fixed size, uneven weights could make Envoy build a ring of 8 million entries.
-"""
+# The share of the instances that may be ejected. A general overload must not halve a service.
+_EJECTED_PERCENT_MAX: Final = 33
+
+_SERVER_NAME_CHARS_MAX: Final = 255  # The longest TLS server name that Envoy accepts.
+
+# The number of entries in a hash ring, which is gRPC's limit. Without a fixed size, uneven weights
+# could make Envoy build a ring of 8 million entries.
+_RING_SIZE: Final = 4_096
 
 _HTTP_OPTIONS: Final = "envoy.extensions.upstreams.http.v3.HttpProtocolOptions"
 _TLS_CONTEXT: Final = "envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext"
 _USES_TLS: Final = class_of("google.protobuf.Struct")()
 _USES_TLS["tls"] = True
 
+# The metadata that makes Envoy connect to an endpoint with TLS.
 TLS_METADATA: Final[Message] = {"filter_metadata": {"envoy.transport_socket_match": _USES_TLS}}
-"""The metadata that makes Envoy connect to an endpoint with TLS."""
 
 _RING_HASH: Final[Message] = {
     "lb_policy": "RING_HASH",
@@ -99,17 +98,17 @@ _RING_HASH: Final[Message] = {
         "maximum_ring_size": {"value": _RING_SIZE},
     },
 }
-_LOCALITY_FIRST: Final[Message] = {"common_lb_config": {"locality_weighted_lb_config": {}}}
-"""Makes Envoy pick a locality (a group of endpoints) by its weight, and then an endpoint in it.
 
-Each version thus keeps its share, even if the policy ignores or adjusts the weights of endpoints.
-"""
+# Makes Envoy pick a locality (a group of endpoints) by its weight, and then an endpoint in it. Each
+# version thus keeps its share, even if the policy ignores or adjusts the weights of endpoints.
+_LOCALITY_FIRST: Final[Message] = {"common_lb_config": {"locality_weighted_lb_config": {}}}
+
+# The fields for the policies that differ from weighted round robin.
 _ENVOY_BALANCING: Final[dict[PolicyName | None, Message]] = {
     "affinity": _RING_HASH,
     "least_response_time": {"lb_policy": "LEAST_REQUEST", **_LOCALITY_FIRST},
     "random": {"lb_policy": "RANDOM", **_LOCALITY_FIRST},
 }
-"""The fields for the policies that differ from weighted round robin."""
 
 _FAILING_OUTLIERS: Final[Message] = {
     "interval": duration(_MEASURING_PERIOD_S),

@@ -17,13 +17,13 @@ from waypost._server.runtime.chunking import Steps
 from waypost.model import ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
 
+# The cost at which a step ends. The step then takes about 0.15 ms, and its overhead is small.
 STEP_COST: Final = 32
-"""The cost at which a step ends. The step then takes about 0.15 ms, and its overhead is small."""
-CHARS_PER_ENTRY: Final = 16
-"""The length of a percent-encoded name that has a cost of 1 to decode."""
 
+CHARS_PER_ENTRY: Final = 16  # The length of a percent-encoded name that has a cost of 1 to decode.
+
+# A function that finds a service's addresses, or returns None if the client may not see them.
 AddressesOf = Callable[[ServiceName], Steps[ServiceAddresses] | None]
-"""A function that finds a service's addresses, or returns None if the client may not see them."""
 
 
 class ReportReader(ABC):
@@ -33,10 +33,9 @@ class ReportReader(ABC):
         self._namespace = namespace
         self._addresses_of = addresses_of
         self.tally = Tally()
-        self.client = ""
-        """The name that the client has given itself."""
+        self.client = ""  # The name that the client has given itself.
+        # The time from the start of the period that the latest message reports to its arrival.
         self.age_s = 0.0
-        """The time from the start of the period that the latest message reports to its arrival."""
 
     @property
     def size(self) -> int:

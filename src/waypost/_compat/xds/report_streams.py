@@ -48,43 +48,43 @@ from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Denied, Invalid, Overloaded, Unavailable
 from waypost.model import ServiceName
 
+# The budget of all tenants, in microseconds of CPU time, which is a third of a core. A single
+# tenant can use half of it, which is enough for the logs of about 5,000 requests per second.
 CPU_US_PER_S: Final = 333_000
-"""The budget of all tenants, in microseconds of CPU time, which is a third of a core.
 
-A single tenant can use half of it, which is enough for the logs of about 5,000 requests per second.
-"""
+# The estimated CPU time for reading a log entry, which is the unit of all other estimates.
 _ENTRY_US: Final = 7
-"""The estimated CPU time for reading a log entry, which is the unit of all other estimates."""
+
+# The factor by which a charge may exceed its estimate. It allows for a slow machine. A longer time
+# has another cause, such as a garbage collection.
 _OVERRUN_MAX: Final = 5
-"""The factor by which a charge may exceed its estimate.
 
-It allows for a slow machine. A longer time has another cause, such as a garbage collection.
-"""
-_UNPAID_US_MAX: Final = 50_000
-"""The most unpaid time that can accumulate. It is enough for receiving a batch of messages."""
+_UNPAID_US_MAX: Final = 50_000  # Enough for receiving a batch of messages.
+
+# The number of load reports per second that the node requests from all clients of one tenant.
+# Reading that many reports uses about half of the tenant's share of the budget.
 _LOAD_REPORTS_PER_S: Final = 150
-"""The number of load reports per second that the node requests from all clients of one tenant.
 
-Reading that many reports uses about half of the tenant's share of the budget.
-"""
-
+# The gRPC services and methods for reports, with the reader of each.
 REPORT_METHODS: Final[dict[tuple[str, str], type[ReportReader]]] = {
     ("envoy.service.accesslog.v3.AccessLogService", "StreamAccessLogs"): AccessLogs,
     ("envoy.service.load_stats.v3.LoadReportingService", "StreamLoadStats"): LoadReports,
 }
-"""The gRPC services and methods for reports, with the reader of each."""
-_OFTEN_S: Final = 0.25
-"""The gap between two messages below which a stream sends often. Envoy's timer takes a second."""
-_MESSAGE_COST: Final = 80
-_BYTES_PER_COST: Final = 1_024
-"""The number of bytes that have a cost of 1 to decrypt, receive and parse."""
-_LEEWAY: Final = 1.3
-"""The factor by which the interval that a client uses may differ from the one that the node wants.
 
-The traffic store waits long enough for a report that is late by this factor.
-"""
+# The gap between two messages below which a stream sends often. Envoy's timer takes a second.
+_OFTEN_S: Final = 0.25
+
+_MESSAGE_COST: Final = 80
+
+# The number of bytes that have a cost of 1 to decrypt, receive and parse.
+_BYTES_PER_COST: Final = 1_024
+
+# The factor by which the interval that a client uses may differ from the one that the node wants.
+# The traffic store waits long enough for a report that is late by this factor.
+_LEEWAY: Final = 1.3
+
+# The number of counters at which a stream reports early, so that one report is quick to build.
 _COUNTERS_MAX: Final = 1_000
-"""The number of counters at which a stream reports early, so that one report is quick to build."""
 
 _Context = grpc.aio.ServicerContext[bytes, bytes]
 log = logging.getLogger("waypost.api.xds")
@@ -95,14 +95,11 @@ class ReportBudget:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._second = 0
-        """The second of the clock to which ``_spent`` applies."""
+        self._second = 0  # The second of the clock to which `_spent` applies.
         self._spent = SharedLimit(CPU_US_PER_S)
+        # A reading of the process's CPU clock, which each charge moves forward by its amount. The
+        # distance from this reading to the current one is the unpaid time.
         self._paid_us = 0.0
-        """A reading of the process's CPU clock, which each charge moves forward by its amount.
-
-        The distance from this reading to the current one is the unpaid time.
-        """
         self._streams = SharedLimit(STREAMS_MAX)
 
     @contextlib.contextmanager
@@ -183,16 +180,14 @@ class ReportStream:
         self._check_access = client.check_access
 
         self._clock = asyncio.get_running_loop().time
+        # The start of the period of the next report, or None while nothing has been counted.
         self._period_began_s: float | None = None
-        """The start of the period of the next report, or None while nothing has been counted."""
-        self._read_s = -inf
-        """The time at which the latest message had been read."""
+        self._read_s = -inf  # The time at which the latest message had been read.
+        # Set while there are counts that have not been reported.
         self._has_counts = asyncio.Event()
-        """Set while there are counts that have not been reported."""
-        self._is_partial = False
-        """Whether the next report may lack some of the client's calls."""
+        self._is_partial = False  # Whether the next report may lack some of the client's calls.
+        # The interval that was requested from the client, or None if it chooses its own.
         self._requested_s: float | None = None
-        """The interval that was requested from the client, or None if it chooses its own."""
 
     async def run(self, context: _Context) -> None:
         await context.send_initial_metadata(())

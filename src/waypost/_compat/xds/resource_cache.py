@@ -54,27 +54,20 @@ from waypost.model import Revision, ServiceName
 from waypost.model._limits import STRING_CHARS_MAX
 
 log = logging.getLogger("waypost.api.xds")
+
+# The services that `_warn_unreachable` warns about, which bounds both the log and the memory.
 _WARNED_MAX: Final = 1_000
-"""The maximum number of services for which ``_warn_unreachable`` logs a warning.
 
-The limit bounds both the log output and the memory used to track the warnings.
-"""
-
+# A client can append any port to a service name, so one service can have a very large number of
+# resource names to cache.
 _NAMES_PER_SERVICE_MAX: Final = 48
-"""The maximum number of cached resources per service.
 
-A client can append any port to a service name, so one service can have a very large number of
-resource names.
-"""
-
+# The user agents of the gRPC libraries that get outlier detection. With outlier detection,
+# grpc-java 1.85 can lose a call that starts while an endpoint is removed, and the call then
+# outlasts its deadline. The list names the safe libraries rather than the unsafe ones. An agent
+# requests resources under its own name and may serve them to any library, so an unknown user agent
+# must get no outlier detection.
 _EJECTING_LIBRARIES: Final = ("gRPC C-core", "gRPC Go", "gRPC Node")
-"""The user agents of the gRPC libraries that get outlier detection.
-
-With outlier detection, grpc-java 1.85 can lose a call that starts while an endpoint is removed, and
-the call then outlasts its deadline. The list names the safe libraries rather than the unsafe ones.
-An agent requests resources under its own name and may serve them to any library, so an unknown
-user agent must get no outlier detection.
-"""
 
 
 class _Prepared(NamedTuple):
@@ -362,11 +355,10 @@ class FilteredResources:
 
 class ClientView:
     def __init__(self, finder: ResourceCache | FilteredResources, namespace: str) -> None:
+        # The client's default namespace, which its first request may replace.
         self.namespace = namespace
-        """The client's default namespace, which its first request may replace."""
         self._finder = finder
-        self.client = ""
-        """The client's id and user agent, from its first request."""
+        self.client = ""  # The client's id and user agent, from its first request.
 
     def awaits_site(self, name: str) -> bool:
         return self._finder.awaits_site(full_resource(name, self.namespace))

@@ -32,46 +32,41 @@ from waypost._compat.xds.schema import ANY, TYPE_PREFIX, Message, class_of, enco
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record, ServiceName
 
-Kind = str
-"""The type URL of a resource type."""
+Kind = str  # The type URL of a resource type.
 
 LDS: Final[Kind] = TYPE_PREFIX + "envoy.config.listener.v3.Listener"
 RDS: Final[Kind] = TYPE_PREFIX + "envoy.config.route.v3.RouteConfiguration"
 CDS: Final[Kind] = TYPE_PREFIX + "envoy.config.cluster.v3.Cluster"
 EDS: Final[Kind] = TYPE_PREFIX + "envoy.config.endpoint.v3.ClusterLoadAssignment"
 
+# The resource types in the order in which updates are sent. Clusters and endpoints precede the
+# listeners and routes that refer to them ("make before break").
 IN_ORDER: Final = (CDS, EDS, LDS, RDS)
-"""The resource types in the order in which updates are sent.
 
-Clusters and endpoints precede the listeners and routes that refer to them ("make before break").
-"""
+# The resource types for which a state-of-the-world response must list every resource. Omitting a
+# resource from such a response deletes it on the client. Responses for the other types contain only
+# the changed resources and cannot delete any.
 FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
-"""The resource types for which a state-of-the-world response must list every resource.
 
-Omitting a resource from such a response deletes it on the client. Responses for the other types
-contain only the changed resources and cannot delete any.
-"""
+# When one instance changes, the cache avoids encoding the service's other instances again. The size
+# is sufficient for a large catalog.
 _ENDPOINT_CACHE_MAX: Final = 32_768
-"""The maximum number of encoded endpoints to cache.
 
-When one instance changes, the cache avoids re-encoding the other instances of the service. The size
-is sufficient for a large catalog.
-"""
 _MANAGER: Final = (
     "envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager"
 )
 _ROUTER: Final = "envoy.extensions.filters.http.router.v3.Router"
 _LOCALITY: Final = "envoy.config.endpoint.v3.LocalityLbEndpoints"
+
+# Tells the client to request a resource on the same aggregated discovery (ADS) stream.
 _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
-"""Tells the client to request a resource on the same aggregated discovery (ADS) stream."""
+
+# Tells the client to use the xDS server that it is connected to.
 _SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
-"""Tells the client to use the xDS server that it is connected to."""
 
+# A larger response is split, if the protocol variant allows that. The value is far below gRPC's
+# default message size limit of 4 MB.
 RESPONSE_BYTES_MAX: Final = 65_536
-"""The size above which a response is split, if the protocol variant allows splitting.
-
-The value is far below gRPC's default message size limit of 4 MB.
-"""
 
 
 # The field is called "self", which the constructors of pure-Python protobuf reject as a keyword.
@@ -86,22 +81,20 @@ def short(kind: Kind) -> str:
 class Resource(msgspec.Struct, frozen=True, gc=False):
     name: str
     version: str
-    body: bytes
-    """The resource as a serialized ``google.protobuf.Any``."""
+    body: bytes  # The resource as a serialized `google.protobuf.Any`.
 
 
 class Assignments(msgspec.Struct, frozen=True):
     """The data from the catalog that a resource depends on."""
 
     localities: tuple[bytes, ...] = ()
-    has_peers: bool = False
-    """Whether the localities have several endpoints."""
+    has_peers: bool = False  # Whether the localities have several endpoints.
+    # The localities for gRPC calls, if an instance has another port for them.
     grpc_localities: tuple[bytes, ...] = ()
-    """The localities for gRPC calls, if an instance has another port for them."""
+    # The localities for proxyless gRPC, if it uses ring hash.
     ring_localities: tuple[bytes, ...] = ()
-    """The localities for proxyless gRPC, if it uses ring hash."""
+    # The service's call settings. `ResourceCache.find` adds them just before it encodes.
     calls: CallSettings = NO_CALL_SETTINGS
-    """The service's call settings. ``ResourceCache.find`` adds them just before it encodes."""
 
 
 NO_ASSIGNMENTS: Final = Assignments()
@@ -268,8 +261,7 @@ _BUILDERS: Final = {LDS: _listener, RDS: _routes, CDS: _cluster, EDS: _assignmen
 
 class Response(msgspec.Struct, frozen=True, gc=False):
     kind: Kind
-    nonce: str
-    """The id of the response, which the client repeats in its ACK or NACK."""
+    nonce: str  # The id of the response, which the client repeats in its ACK or NACK.
     resources: list[Resource]
     removed: list[str] = []
 
@@ -278,6 +270,6 @@ class Nack(msgspec.Struct, frozen=True, gc=False):
     """A client's rejection of a response. The client keeps its previous resources."""
 
     kind: Kind
+    # The names of all resources in the rejected response, some of which may be valid.
     names: list[str]
-    """The names of all resources in the rejected response, some of which may be valid."""
     why: str

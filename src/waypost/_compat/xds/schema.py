@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from waypost.errors import Invalid
 
+# The arguments for a message's constructor. A nested message can be a dictionary too.
 Message = Mapping[str, Any]
-"""The arguments for a message's constructor. A nested message can be a dictionary too."""
 
 TYPE_PREFIX: Final = "type.googleapis.com/"
 ANY: Final = "google.protobuf.Any"

@@ -66,16 +66,16 @@ from waypost._server.transport.tls_listener import HandshakeQueue, TlsListener, 
 from waypost.errors import Unavailable, WaypostError
 
 SERVICE: Final = "envoy.service.discovery.v3.AggregatedDiscoveryService"
+
+# The methods of `SERVICE`, with the variant of the protocol that each one uses.
 METHODS: Final[dict[str, type[SotwStream | DeltaStream]]] = {
     "StreamAggregatedResources": SotwStream,
     "DeltaAggregatedResources": DeltaStream,
 }
-"""The methods of ``SERVICE``, with the variant of the protocol that each one uses."""
-_DISMISS_NS: Final = 30_000_000_000
-"""How often a node without a quorum ends its streams, so that Envoy tries another node.
 
-If no node has a quorum, all clients reconnect this often. The node still serves them in between.
-"""
+# How often a node without a quorum ends its streams, so that Envoy tries another node. If no node
+# has a quorum, all clients reconnect this often. The node still serves them in between.
+_DISMISS_NS: Final = 30_000_000_000
 
 
 class ClientCertificates:
@@ -105,10 +105,9 @@ class ClientCertificates:
 
 class _Origin(NamedTuple):
     host: str
-    is_exposed: bool
-    """True if the stream's data crosses the network without TLS."""
+    is_exposed: bool  # True if the stream's data crosses the network without TLS.
+    # The TLS connection that carries the stream, if the stream arrives through the `Front`.
     front_client: FrontClient | None = None
-    """The TLS connection that carries the stream, if the stream arrives through the ``Front``."""
 
 
 def _as_tunneled(context: Context) -> TunneledCall | None:
@@ -131,16 +130,16 @@ class XdsServer:
         self.mode: AuthMode = "open"
 
         self._servers: list[grpc.aio.Server] = []
+        # The tasks that serve the streams from agents.
         self._tunnels: set[asyncio.Task[None]] = set()
-        """The tasks that serve the streams from agents."""
         self._front: Front | None = None
         self._listener: TlsListener | None = None
         self._certificates = ClientCertificates(node.keys)
 
+        # How often the node has ended all streams. A stream ends when this number changes.
         self._dismissals = 0
-        """How often the node has ended all streams. A stream ends when this number changes."""
+        # The earliest time of the next dismissal. It is 0 while the node has a quorum.
         self._next_dismissal_ns = 0
-        """The earliest time of the next dismissal. It is 0 while the node has a quorum."""
         self._is_stopping = False
 
         node.on_tick.append(self._dismiss_without_quorum)

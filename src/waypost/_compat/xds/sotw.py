@@ -40,11 +40,9 @@ class SotwRequest(msgspec.Struct, frozen=True, gc=False):
     kind: Kind
     names: tuple[str, ...]
     nonce: str = ""
+    # The version of the last response that the client accepted. The client may have received that
+    # response on an earlier stream or from another node.
     version: str = ""
-    """The version of the last response that the client accepted.
-
-    The client may have received that response on an earlier stream or from another node.
-    """
     error: str | None = None
     namespace: str = ""
 
@@ -56,13 +54,11 @@ class _SotwSubscription(Subscription[Resource]):
 
     def __init__(self, kind: Kind) -> None:
         super().__init__(kind)
+        # True if the client has ever requested a resource by name. Until then, an empty list of
+        # names means a wildcard subscription.
         self.has_named = False
-        """True if the client has ever requested a resource by name.
-
-        Until then, an empty list of names means a wildcard subscription.
-        """
+        # True if the client has ever acknowledged or rejected a response, by sending a nonce.
         self.has_responded = False
-        """True if the client has ever acknowledged or rejected a response, by sending a nonce."""
 
 
 class SotwStream(XdsStream[_SotwSubscription]):

@@ -36,14 +36,11 @@ from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import WaypostError
 
-_REVISION_DIGITS_MAX: Final = 18
-"""The maximum length of the revision in a client's version. Any such number fits in 63 bits."""
+_REVISION_DIGITS_MAX: Final = 18  # In a client's version. Any such number fits in 63 bits.
 
+# If a stream ends this long after a response without an ACK, its client counts as cut off. gRPC
+# does not report whether the client has closed a stream, or has stopped responding to pings.
 _UNANSWERED_S: Final = 5.0
-"""If a stream ends this long after a response without an ACK, its client counts as cut off.
-
-gRPC does not report whether the client has closed a stream, or has stopped responding to pings.
-"""
 
 
 class Versions:
@@ -75,12 +72,9 @@ class Versions:
 class _Ending(enum.Enum):
     """The way in which a gRPC call has ended."""
 
-    CLOSED_BY_CLIENT = enum.auto()
-    """The client has closed its side of the call."""
-    ENDED_BY_NODE = enum.auto()
-    """This node has ended the call with a ``WaypostError``."""
-    INTERRUPTED = enum.auto()
-    """The call was canceled, or has failed in another way."""
+    CLOSED_BY_CLIENT = enum.auto()  # The client has closed its side of the call.
+    ENDED_BY_NODE = enum.auto()  # With a `WaypostError`.
+    INTERRUPTED = enum.auto()  # The call was canceled, or has failed in another way.
 
 
 class StreamHandler:
@@ -111,12 +105,11 @@ class StreamHandler:
         self._all_streams = streams
         self._versions = versions
 
-        self._written_s = 0.0
-        """The time at which the node began to send the latest response."""
+        self._written_s = 0.0  # When the node began to send the latest response.
+        # The bytes of subscriptions that currently count toward the client's limit.
         self._held_bytes = 0
-        """The bytes of subscriptions that currently count toward the client's limit."""
+        # The name that the client has given itself, or "" until a request contains one.
         self._client_name = ""
-        """The name that the client has given itself, or "" until a request contains one."""
         self._is_first_request = True
         self._wake_writer = asyncio.Event()
 

@@ -35,26 +35,18 @@ from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.api.xds")
 
-STREAMS_MAX: Final = 4_096
-"""The maximum number of open streams.
+STREAMS_MAX: Final = 4_096  # Each batch of changes is checked against every open stream.
 
-Each batch of changes is checked against every stream, so the limit bounds the work per batch.
-"""
+# The minimum pause after a batch of changes has been pushed to the streams. The pause combines
+# bursts of changes into one update without adding noticeable delay.
 ROUND_S: Final = 0.01
-"""The minimum pause after a batch of changes has been pushed to the streams.
 
-The pause combines bursts of changes into one update without adding noticeable delay.
-"""
+# Per iteration of the event loop. Each woken stream sends an update, so a small number keeps other
+# requests from waiting long.
 WOKEN_AT_ONCE: Final = 8
-"""The maximum number of streams to wake per event loop iteration.
 
-Each woken stream sends an update, so a small number keeps other requests from waiting long.
-"""
+# Distinct rejections (NACKs) and unsupported requests. A client must not flood the log.
 _LOGGED_PROBLEMS_MAX: Final = 256
-"""The maximum number of distinct rejections (NACKs) and unsupported requests to log.
-
-The limit prevents a client from flooding the log.
-"""
 
 
 class OpenStream(Protocol):
@@ -77,19 +69,16 @@ class XdsStreams:
         reads.on_site_change(self._touch)
 
         self._open: dict[OpenStream, None] = {}
-        self._stop_watch: Callable[[], None] | None = None
-        """The function that ends the watch, or None while no stream is open."""
-        self._changed: dict[ServiceName, None] = {}
-        """The services that have changed since the latest round began."""
+        self._stop_watch: Callable[[], None] | None = None  # None while no stream is open.
+        self._changed: dict[ServiceName, None] = {}  # Since the latest round began.
+        # The streams that the next round wakes, even if no changed service concerns them.
         self._to_wake: dict[OpenStream, None] = {}
-        """The streams that the next round wakes, even if no changed service concerns them."""
+        # True from the start of a round to the end of the pause that follows it.
         self._is_in_round = False
-        """True from the start of a round to the end of the pause that follows it."""
+        # Whether a change has arrived since the latest round began, even one without services.
         self._has_new_changes = False
-        """Whether a change has arrived since the latest round began, even one without services."""
         self._loop = asyncio.get_running_loop()
-        self._logged_problems: set[tuple[Kind, str]] = set()
-        """The resource type and the reason of each problem that has been logged."""
+        self._logged_problems: set[tuple[Kind, str]] = set()  # The resource type and the reason.
         self.responses = 0
         self.refused = 0
 

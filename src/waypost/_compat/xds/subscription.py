@@ -42,14 +42,14 @@ class ClusterOrder:
     __slots__ = ("_further", "delays_routes", "replaced", "retired")
 
     def __init__(self) -> None:
+        # The further clusters that a wildcard subscription includes, by service.
         self._further: dict[ServiceName, list[str]] = {}
-        """The further clusters that a wildcard subscription includes, by service."""
+        # True if the client has not acknowledged a new cluster to which the routes refer.
         self.delays_routes = False
-        """True if the client has not acknowledged a new cluster to which the routes refer."""
+        # The further clusters to remove once the client's routes no longer use them.
         self.retired: dict[str, None] = {}
-        """The further clusters to remove once the client's routes no longer use them."""
+        # The changed clusters whose endpoints have not been sent again.
         self.replaced: dict[str, None] = {}
-        """The changed clusters whose endpoints have not been sent again."""
 
     def set_further_clusters(self, service: ServiceName, current: list[str]) -> None:
         """Record a service's further clusters, and retire those that it no longer has."""
@@ -75,8 +75,8 @@ class ServiceIndex:
     __slots__ = ("_changes", "_records_changes", "_service_by_name", "names_by_service")
 
     def __init__(self, *, records_changes: bool) -> None:
+        # The inner dictionary serves as an ordered set.
         self.names_by_service: dict[ServiceName, dict[str, None]] = {}
-        """The names of each service. The inner dictionary serves as an ordered set."""
         self._service_by_name: dict[str, ServiceName] = {}
         self._records_changes = records_changes
         self._changes: dict[ServiceName, bool] = {}
@@ -126,8 +126,8 @@ class Receipt:
         self, names: Iterable[str], pending: set[Receipt], done: Callable[[], None]
     ) -> None:
         self.names = set(names)
+        # The names whose resources have not been looked up since the request.
         self.unread = self.names.copy()
-        """The names whose resources have not been looked up since the request."""
         self.is_confirmed = False
         self._pending = pending
         self._done = done
@@ -153,8 +153,8 @@ class Receipts:
 
     def __init__(self) -> None:
         self._pending: set[Receipt] = set()
+        # The subscribed names whose latest response the client has rejected.
         self.rejected: set[str] = set()
-        """The subscribed names whose latest response the client has rejected."""
 
     def request(self, names: Iterable[str], done: Callable[[], None]) -> Receipt:
         """Add a receipt that calls ``done`` once the client has accepted these resources."""
@@ -249,30 +249,28 @@ class Subscription[Sent]:
 
         # What the client wants.
         self.is_wildcard = False
-        self.names: dict[str, None] = {}
-        """The names that the client has requested explicitly."""
+        self.names: dict[str, None] = {}  # Those that the client has requested explicitly.
         self._names_size = 0
+        # The requested names by service. Parsing is slow, so a name is added at its first lookup.
         self.index = ServiceIndex(records_changes=kind == EDS)
-        """The requested names by service. Parsing is slow, so a name is added at its first lookup.
-        """
 
         # What the client has, and what it still has to get.
-        self.sent: dict[str, Sent] = {}
-        """The resources or versions that were sent to the client, keyed by name."""
+        self.sent: dict[str, Sent] = {}  # The resources or their versions, by name.
         self.dirty = DirtyNames()
         self.outstanding: Response | None = None
-        self.must_respond = False
-        """True if a response must be sent, even if it is empty."""
+        self.must_respond = False  # Even if the response is empty.
 
         # Only for a subscription to clusters.
+
+        # The changes to clusters that routes must wait for, or that endpoints must follow.
         self.cluster_order = ClusterOrder()
-        """The changes to clusters that routes must wait for, or that endpoints must follow."""
 
         # Only for a subscription to endpoints.
+
+        # The names whose endpoints the client has only from an earlier stream.
         self._inherited: dict[str, None] = {}
-        """The names whose endpoints the client has only from an earlier stream."""
+        # The requests of draining instances to learn when the client has their new endpoints.
         self.receipts = Receipts()
-        """The requests of draining instances to learn when the client has their new endpoints."""
 
     @property
     def total_size(self) -> int:

@@ -36,31 +36,28 @@ PING: Final = 3
 STATUS: Final = 4
 ACCEPTED: Final = 5
 
+# How often an agent sends `PING`. After three intervals of silence, the node ends the stream. A
+# client that connects directly has the same 30 s.
 PING_S: Final = 10.0
-"""How often an agent sends ``PING``. After three intervals of silence, the node ends the stream.
 
-A client that connects directly has the same 30 s.
-"""
+# How long an agent waits for the node to end a stream whose client has left. It takes one RTT.
 _LEAVE_S: Final = 1.0
-"""How long an agent waits for the node to end a stream whose client has left. It takes one RTT."""
-_HEADER: Final = struct.Struct(">BI")
-"""The type of a frame and the length of its body."""
+
+_HEADER: Final = struct.Struct(">BI")  # The type of a frame and the length of its body.
+
+# How much to read at once from a connection whose data is no longer needed.
 _DISCARD_BYTES: Final = 1 << 16
-"""How much to read at once from a connection whose data is no longer needed."""
 
 
 class Opening(msgspec.Struct, frozen=True, array_like=True):
-    method: str
-    """The gRPC method, as ``SERVICE/METHOD``."""
-    token: str
-    """The token of the agent's client, or "" if the client is anonymous."""
+    method: str  # The gRPC method, as `SERVICE/METHOD`.
+    token: str  # The token of the agent's client, or "" if the client is anonymous.
 
     __repr__ = repr_without("token")
 
 
 class Status(msgspec.Struct, frozen=True, array_like=True):
-    code: str = "OK"
-    """The name of a gRPC status code."""
+    code: str = "OK"  # The name of a gRPC status code.
     details: str = ""
     has_expired_token: bool = False
 
@@ -130,11 +127,9 @@ class TunneledCall:
         self.agent = agent
         self.address = connection.address
         self.is_exposed = connection.is_exposed
+        # The client toward whose memory limit a partly received message counts. The server replaces
+        # the agent's connection here with the client of the stream.
         self.client_info = connection
-        """The client toward whose memory limit a partly received message counts.
-
-        The server replaces the agent's connection here with the client of the stream.
-        """
         self.status = Status()
         self._tunnel = tunnel
         self._token = token

@@ -32,38 +32,40 @@ from waypost.errors import Invalid, Unauthenticated, Unavailable
 from waypost.model import NO_PORT, Health
 
 NODE: Final = "waypost-sync"
+
+# The prefixes of the ids of the checks that Consul adds in maintenance mode.
 _MAINTENANCE: Final = ("_service_maintenance", "_node_maintenance")
-"""The prefixes of the ids of the checks that Consul adds in maintenance mode."""
+
+# Matches what Consul forbids in a metadata key, including the hyphen of a `consul-` prefix.
 _NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
-"""Matches what Consul forbids in a metadata key, including the hyphen of a ``consul-`` prefix."""
 
+# How long Consul may hold a blocking query. A short wait quickly detects an unresponsive server.
 WAIT_S: Final = 20
-"""The maximum time that Consul may hold a blocking query.
 
-A short wait time lets the sync detect an unresponsive Consul server quickly.
-"""
+# Between blocking queries, to limit their rate if the catalog changes constantly.
 PAUSE_S: Final = 0.25
-"""The pause between blocking queries.
 
-The pause limits the request rate when Consul's catalog changes constantly.
-"""
+# Consul's limits for the metadata of a service instance.
 META_PAIRS_MAX: Final = 64
 META_KEY_BYTES_MAX: Final = 128
 META_VALUE_BYTES_MAX: Final = 512
-"""Consul's limits for the metadata of a service instance."""
+
 _INDEX: Final = "X-Consul-Index"
 _SERVICES: Final = "catalog/services"
-_TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
-"""The three blocking queries besides ``_SERVICES``. Only their index header is used."""
-_NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
-_NO_TAG: Final = {"tag": f"{NODE}:none"}
-"""A tag filter that matches nothing, for requests that only need Consul's index header.
 
-Consul applies a tag filter before it looks up nodes and checks, so such a query is cheap.
-``_NO_NODE`` is a similar filter for nodes.
-"""
+# The three blocking queries besides `_SERVICES`. Only their index header is used.
+_TABLES: Final = ("health/state/critical", "health/state/warning", "catalog/nodes")
+
+_NO_NODE: Final = {"filter": f'Node == "{NODE}:none"'}
+
+# A tag filter that matches nothing, for requests that only need Consul's index header. Consul
+# applies a tag filter before it looks up nodes and checks, so such a query is cheap. `_NO_NODE` is
+# a similar filter for nodes.
+_NO_TAG: Final = {"tag": f"{NODE}:none"}
+
+# Matches a name with an empty, `.` or `..` path segment, or with 1,000 characters or more.
 _NOT_IN_PATH: Final = re.compile(r"(^|/)\.{,2}(/|$)|.{1000}")
-"""Matches a name with an empty, ``.`` or ``..`` path segment, or with 1,000 characters or more."""
+
 _ODD_NAME: Final = "The service name cannot be used in a URL path."
 _decode_rows = msgspec.json.Decoder(list[msgspec.Raw]).decode
 _decode_names = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
@@ -222,8 +224,8 @@ class _Known(msgspec.Struct, frozen=True):
     """The Consul index and the entries of a service, as of the most recent read."""
 
     index: str = ""
+    # The decoded entries, keyed by a hash of their JSON, so that each is decoded only once.
     entries: dict[int, BackendEntry] = {}
-    """The decoded entries, keyed by a hash of their JSON, so that each is decoded only once."""
 
 
 class ConsulBackend(HttpBackend):
@@ -231,8 +233,7 @@ class ConsulBackend(HttpBackend):
         super().__init__(location)
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
         self._known: dict[str, _Known] = {}
-        self._responses: dict[str, _Response] = {}
-        """The Consul index and response body that each blocking query last returned."""
+        self._responses: dict[str, _Response] = {}  # The latest one of each blocking query.
 
     async def watch(self) -> None:
         if token := self.location.token():

@@ -50,12 +50,12 @@ from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.errors import Invalid, Rejected
 from waypost.model import Instance
 
+# The metadata key under which the original etcd value of a Dynamo worker is stored.
 _DYNAMO: Final = "dynamo"
-"""The metadata key under which the original etcd value of a Dynamo worker is stored."""
+
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
-KEYS_PER_PAGE: Final = 2_000
-"""The number of keys per range request in the initial read. Paging keeps the responses small."""
+KEYS_PER_PAGE: Final = 2_000  # Keeps the responses of the initial read small.
 
 
 class _Endpoint(msgspec.Struct, frozen=True, rename="pascal"):

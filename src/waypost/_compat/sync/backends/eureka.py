@@ -27,16 +27,10 @@ from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost.errors import Invalid
 from waypost.model import Record
 
-LEASE_S: Final = 7 * 24 * 3600
-"""The lease duration of a synced instance.
+LEASE_S: Final = 7 * 24 * 3600  # Long, so that copies stay registered while the sync is down.
 
-The lease is long, so that instances stay registered while the sync process is down.
-"""
+# Eureka's XML format uses metadata keys as element names, so these characters are replaced in keys.
 _NOT_IN_XML_NAME: Final = re.compile(r"^(?=[0-9.-])|[^A-Za-z0-9_.-]")
-"""Matches the characters that are not valid in an XML element name.
-
-Eureka's XML format uses metadata keys as element names, so these characters are replaced in keys.
-"""
 
 
 class _Application(msgspec.Struct, frozen=True):
@@ -44,8 +38,8 @@ class _Application(msgspec.Struct, frozen=True):
 
 
 class _Applications(msgspec.Struct, frozen=True):
+    # If there is only one, older servers return an object instead of a list.
     application: list[_Application] | _Application = []
-    """The applications. If there is only one, older servers return an object instead of a list."""
 
 
 class _Response(msgspec.Struct, frozen=True):

@@ -48,34 +48,34 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import NO_PORT, Health, Instance
 
 DNS_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-_LABEL_CHARS_MAX: Final = 63
-"""The maximum length of a DNS label (RFC 1123)."""
+_LABEL_CHARS_MAX: Final = 63  # Of a DNS label (RFC 1123).
+
+# The words that Helm charts commonly use in the name of a port that is not meant for consumers.
 _AUXILIARY: Final = re.compile(
     r"\b(metrics?|prom(etheus)?|exporter|monitoring|telemetry|health(z|check)?|admin|management"
     r"|mgmt|actuator|jmx|stats|status|probes?|readiness|liveness|debug|pprof)\b"
 )
-"""The words that Helm charts commonly use in the name of a port that is not meant for consumers."""
+
+# An `appProtocol` or a port name that denotes HTTP or gRPC, with an optional Istio suffix.
 _WEB: Final = re.compile(r"(kubernetes\.io/)?(https?|http2|h2c|grpc|wss?)(-.*)?")
-"""An ``appProtocol`` or a port name that denotes HTTP or gRPC, with an optional Istio suffix."""
 
 # lightkube does not declare the key and value types of labels and annotations.
 # pyright: reportUnknownMemberType=false, reportUnknownVariableType=false
 # pyright: reportUnknownArgumentType=false
 
 
+# How often to list all EndpointSlices again. A broken watch looks the same as a watch without
+# events, so the sync cannot rely on the watch alone.
 LIST_EVERY_S: Final = 120.0
-"""How often to list all EndpointSlices again.
 
-A broken watch looks the same as a watch without events, so the sync cannot rely on the watch alone.
-"""
 _SERVICE: Final = "kubernetes.io/service-name"
 _MANAGER: Final = "endpointslice.kubernetes.io/managed-by"
-_API_SERVER: Final = "kubernetes"
-"""The Service of the Kubernetes API itself, which is never synced."""
+_API_SERVER: Final = "kubernetes"  # The Service of the Kubernetes API, which is never synced.
+
+# The Service name under which the slices without a Service are grouped. They are not synced.
 _NO_SERVICE: Final = "(none)"
-"""The Service name under which the slices without a Service are grouped. They are not synced."""
-_UNNAMED: Final = ""
-"""The name of a port without a name."""
+
+_UNNAMED: Final = ""  # The name of a port without a name.
 
 
 def main_port_names(ports: Sequence[EndpointPort], wanted: str) -> list[str]:
@@ -154,8 +154,8 @@ class KubernetesBackend(SingleWrites):
         self._port_name = location.options.get("port", "")
         self._prefix = "" if location.options.get("flat") == "true" else f"{self._namespace}/"
         self._client: AsyncClient
+        # The timeout that ends the current watch, if there is one.
         self._next_list: asyncio.Timeout | None = None
-        """The timeout that ends the current watch, if there is one."""
 
     def _config(self) -> KubeConfig:
         addresses = self.location.addresses

@@ -38,18 +38,17 @@ from waypost._compat.sync.nacos_api import NO_SUCH_API, NacosApi, Registration
 from waypost.errors import Invalid, Rejected, Unauthenticated, repr_without
 from waypost.model import NACOS_NAME_KEY, Instance, Record, ServiceName, dotted_name
 
+# How often synced instances are registered again to keep them from expiring. Nacos removes a
+# client's instances after three minutes of inactivity, regardless of the configured timeouts.
 RENEW_S: Final = 30.0
-"""How often synced instances are registered again to keep them from expiring.
 
-Nacos removes a client's instances after three minutes of inactivity, regardless of the configured
-timeouts.
-"""
+# Nacos's default limit for the total length of an instance's metadata keys and values.
 META_CHARS_MAX: Final = 1_024
-"""Nacos's default limit for the total length of an instance's metadata keys and values."""
+
+# Metadata that sets a copy's heartbeat timeouts to one day, as the sync sends no heartbeats.
 _TIMEOUTS: Final = dict.fromkeys(
     ("preserved.heart.beat.timeout", "preserved.ip.delete.timeout"), "86400000"
 )
-"""Metadata that sets a copy's heartbeat timeouts to one day, as the sync sends no heartbeats."""
 
 
 class NameClaims:
@@ -92,8 +91,7 @@ class _Poll(msgspec.Struct):
     """The results that one poll of all services collects."""
 
     entries: list[BackendEntry] = []
-    persistent: set[NacosName] = set()
-    """The services in which a persistent original was found."""
+    persistent: set[NacosName] = set()  # The services in which a persistent original was found.
 
 
 class NacosBackend(HttpBackend):
@@ -113,12 +111,12 @@ class NacosBackend(HttpBackend):
         self._groups = location.options.get("groups", DEFAULT_GROUP).split(",")
         self._api = NacosApi(self.request, self._namespace)
         self._claims = NameClaims()
+        # The services with persistent instances, to which Nacos cannot add ephemeral copies.
         self._persistent: set[NacosName] = set()
-        """The services with persistent instances, to which Nacos cannot add ephemeral copies."""
+        # Keeps renewals from running at the same time as the writes of the sync.
         self._writing = asyncio.Lock()
-        """Keeps renewals from running at the same time as the writes of the sync."""
+        # The time of each recent write, by service and entry key. See `_renew`.
         self._written_s: dict[tuple[str, str], float] = {}
-        """The time of each recent write, by service and entry key. See ``_renew``."""
 
     async def watch(self) -> None:
         self._log_in_at_s = 0.0  # When the next login is due. A new connection logs in at once.

@@ -45,22 +45,23 @@ from waypost.errors import Denied, Invalid, Rejected, Unavailable, UnknownInstan
 from waypost.model import Change, InstanceId, Query, Record, ServiceName, validate_instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
+# The rules that the node has sent along with a snapshot or changes. None removes a rule.
 SentRules = Mapping[ServiceName, RoutingRule | None]
-"""The rules that the node has sent along with a snapshot or changes. None removes a rule."""
 
-CONNECT_S: Final = 3.0
-"""The connection timeout. A short timeout lets the sync quickly try the next node."""
+CONNECT_S: Final = 3.0  # Short, so that the sync quickly tries the next node.
+
+# How often the sync sends a linearizable read to check that the node still has a quorum. These
+# reads are cheap, so a short interval is acceptable.
 CONFIRM_S: Final = 2.0
-"""How often the sync sends a linearizable read to check that the node still has a quorum.
 
-These reads are cheap, so a short interval is acceptable.
-"""
+# The part of the request size limit that is left free for the frame around a write.
 _FRAME_MARGIN_BYTES: Final = 64
-"""The part of the request size limit that is left free for the frame around a write."""
+
+# The service that is resolved to check the node's quorum. It does not have to exist.
 _PROBED_SERVICE: Final = MARK
-"""The service that is resolved to check the node's quorum. It does not have to exist."""
+
+# The error codes that do not count as a rejection of a step.
 _ALREADY_GONE: Final = (UnknownInstance.code, UnknownService.code)
-"""The error codes that do not count as a rejection of a step."""
 
 
 class ServiceUpdate(NamedTuple):
@@ -68,16 +69,16 @@ class ServiceUpdate(NamedTuple):
 
     service: ServiceName
     changed_ids: list[InstanceId]
+    # The new entries of all remaining instances that the changes may have affected.
     entries: list[BackendEntry]
-    """The new entries of all remaining instances that the changes may have affected."""
 
 
 class WatchedRecords:
     def __init__(self) -> None:
         self._records: dict[ServiceName, dict[InstanceId, Record]] = {}
         self._rules: dict[ServiceName, RoutingRule] = {}
+        # The services that had a rule or a suspect instance when their entries were last built.
         self._may_have_spares: set[ServiceName] = set()
-        """The services that had a rule or a suspect instance when their entries were last built."""
 
     def replace_all(self, snapshot: Iterable[Record], rules: SentRules) -> list[BackendEntry]:
         """Start again from a snapshot, and return the entries of all instances."""
@@ -183,14 +184,14 @@ class WaypostBackend(Backend):
         super().__init__(replace(location, addresses=addresses))
         self.is_named = "name" in location.options
         self._given_location = location
+        # The node addresses that the last node reported. They are tried after the given ones.
         self._members: tuple[str, ...] = ()
-        """The node addresses that the last node reported. They are tried after the given ones."""
         self._connection: NodeConnection
         self._records = WatchedRecords()
+        # The records of a snapshot whose last part has not arrived yet.
         self._snapshot: list[Record] = []
-        """The records of a snapshot whose last part has not arrived yet."""
+        # The rules that take effect with the next event of the watch. None removes a rule.
         self._next_rules: dict[ServiceName, RoutingRule | None] = {}
-        """The rules that take effect with the next event of the watch. None removes a rule."""
 
     async def follow(self) -> None:
         registry = _connection_string(self._given_location)

@@ -48,10 +48,12 @@ _URI_PARTS: Final = [
     {"value": part, "variable": part.isalpha()}
     for part in ("scheme", "://", "address", ":", "port")
 ]
+
+# The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface.
 _SERVICE_KEY: Final = "waypost-service"
-"""The Dubbo URL parameter that stores the name of a service that is not a Dubbo interface."""
+
+# Matches `protocol://user@address/path?query`, and captures all parts except the user.
 _URL: Final = re.compile(r"([\w+-]+)://(?:[^/?]*@)?([^/?]+)/?([^?]*)\??(.*)", re.DOTALL)
-"""Matches ``protocol://user@address/path?query``, and captures all parts except the user."""
 
 kazoo = import_module("kazoo.client")  # kazoo has no type annotations.
 errors = import_module("kazoo.exceptions")
@@ -63,12 +65,9 @@ class _ServiceInstance(msgspec.Struct, frozen=True, rename="camel"):
     ssl_port: int | None = None
     enabled: bool = True
     payload: dict[str, Any] | list[Any] | str | float | bool | None = None
+    # The metadata of a copy. It is outside `payload`, because Curator ignores unknown fields but
+    # rejects a payload of an unknown class.
     waypost: dict[str, str] = {}
-    """The metadata of a synced instance.
-
-    The metadata is stored outside ``payload``, because Curator ignores unknown fields but rejects a
-    payload of an unknown class.
-    """
 
 
 def from_curator(path: str, data: bytes) -> BackendEntry:
@@ -162,20 +161,17 @@ def to_dubbo(instance: Instance) -> list[str]:
 # Silence kazoo, which would otherwise log every connection attempt.
 logging.getLogger("kazoo").setLevel(logging.CRITICAL)
 
-CONNECT_S: Final = 5.0
-"""The connection timeout.
+CONNECT_S: Final = 5.0  # Shorter than kazoo's default of 15 s, so that outages are reported sooner.
 
-The value is shorter than kazoo's default of 15 s, so that outages are reported sooner.
-"""
+# For a znode's path and data together. It is well below 1 MB, above which ZooKeeper closes the
+# connection.
 NODE_BYTES_MAX: Final = 100_000
-"""The maximum combined size of a znode's path and data.
 
-ZooKeeper closes the connection if a request exceeds 1 MB, so this limit is well below that size.
-"""
+# The depth of `SERVICE/ID`, and of Dubbo's `INTERFACE/providers`, below the root.
 _INSTANCES_DEPTH: Final = 2
-"""The depth of ``SERVICE/ID``, and of Dubbo's ``INTERFACE/providers``, below the root."""
+
+# The znode whose children map each Dubbo interface to its applications.
 _MAPPING: Final = "/dubbo/mapping"
-"""The znode whose children map each Dubbo interface to its applications."""
 
 
 class ZookeeperBackend(SingleWrites):
@@ -193,10 +189,9 @@ class ZookeeperBackend(SingleWrites):
 
         # ``_watch`` sets these attributes anew for each connection.
         self._on_event: Callable[[object], None]
+        # The paths of the children of each znode that has been listed and has any.
         self._children: dict[str, set[str]]
-        """The paths of the children of each znode that has been listed and has any."""
-        self._entries: dict[str, BackendEntry]
-        """The entry of each instance, by the path of its znode."""
+        self._entries: dict[str, BackendEntry]  # By the path of the instance's znode.
 
     async def follow(self) -> None:
         location = self.location
