@@ -14,11 +14,9 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied
 from waypost.model import TTL_MS_DEFAULT
 
+# How long after a restore a silent instance counts as alive. A restore makes every instance silent,
+# and a running provider returns within the default lease.
 _RECONNECT_MS: Final = TTL_MS_DEFAULT
-"""How long after a restore a silent instance counts as alive.
-
-A restore makes every instance silent, and a running provider returns within the default lease.
-"""
 
 
 class ApplicationOperations:

@@ -29,8 +29,8 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     """The registry and the features on top of it. ``wiring.build_features`` creates it."""
 
     registry: NodeRegistry
+    # The server's settings, for a bundle. Their type belongs to a higher layer.
     config: msgspec.Struct | None
-    """The server's settings, for a bundle. Their type belongs to a higher layer."""
 
     checks: CheckOperations
     check_runner: CheckRunner

@@ -39,16 +39,14 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import listed
 from waypost.errors import Unauthenticated, WaypostError
 
+# How long a request waits for a quorum. A healthy cluster needs one round trip.
 BARRIER_S: Final = 0.5
-"""How long a request waits for a quorum. A healthy cluster needs one round trip."""
+# How long a stopped program is reported after its last request, which covers its shutdown.
 REPORTED_NS: Final = 60_000_000_000
-"""How long a stopped program is reported after its last request, which covers its shutdown."""
+# How long a lost path is reported after the last request that names it. A few may be late.
 LOST_NS: Final = 4_000_000_000
-"""How long a lost path is reported after the last request that names it. A few may be late."""
-_LOST_PATHS_MAX: Final = 16
-"""The number of lost paths that are kept for a program on one machine. A message shows fewer."""
-_PATH_CHARS_MAX: Final = 200
-"""The longest path that a program's table allows."""
+_LOST_PATHS_MAX: Final = 16  # For a program on one machine. A message shows fewer.
+_PATH_CHARS_MAX: Final = 200  # The longest path that a program's table allows.
 
 
 class _Key(NamedTuple):
@@ -72,11 +70,11 @@ class Standings:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # Called for each failed start that a placed program reports.
         self.on_failed_start: list[Callable[[Confirmation, FailedStart], None]] = []
-        """Called for each failed start that a placed program reports."""
         self._stops: dict[_Key, _Stop] = {}
+        # The time at which any replica of a program has last named each lost path.
         self._lost: dict[_Key, dict[str, int]] = {}
-        """The time at which any replica of a program has last named each lost path."""
 
     def attach(self) -> None:
         self._node.problems.add(self._stopped_programs, is_private=True)

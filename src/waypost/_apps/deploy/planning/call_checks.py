@@ -14,12 +14,12 @@ from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._base.protocol.reports.traffic import FAILURES_MIN, REPORT_S, SAMPLE_MIN
 
-WATCH_S: Final = 10.0
-"""The longest wait for a version's calls, in which every caller reports at least once."""
+WATCH_S: Final = 10.0  # The longest wait for a version's calls. Every caller reports in this time.
+# The calls to the old replicas during which the new ones get a sample, unless they are avoided.
 _AVOIDED_CALLS: Final = 2 * SAMPLE_MIN
-"""The calls to the old replicas during which the new ones get a sample, unless they are avoided."""
+# Younger reports show the present. They are at most one from each caller.
 _NOW_S: Final = REPORT_S / 2
-"""The age of the reports that show the present, which are at most one from each caller."""
+
 _REPLACED: Final = "It has replaced the old version."
 
 _Finding = Literal["works", "fails", "both fail", "unknown"]
@@ -48,8 +48,8 @@ class _Comparison(NamedTuple):
 
     new: _Count
     old: _Count
+    # Whether callers give the new replicas far fewer calls than the old ones.
     is_avoided: bool = False
-    """Whether callers give the new replicas far fewer calls than the old ones."""
 
     def finding(self, *, is_final: bool) -> _Finding:
         """Judge the calls. While more can be awaited, only clear evidence is a finding."""
@@ -90,8 +90,8 @@ class CallChecks:
         self._context = context
         self._clock = context.clock
         self._reporter = context.reporter
+        # The latest result for each program and version.
         self._watches = dict[tuple[str, str], _Watch]()
-        """The latest result for each program and version."""
         self._services = [step for step in context.plan.steps if step.kind == "service"]
         # In a retry, this very release may be the cause of the earlier failures.
         self._failed_before = set(() if context.is_retry else self._failing_pinned_versions())

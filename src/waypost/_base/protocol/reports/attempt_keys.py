@@ -18,33 +18,30 @@ from waypost._base.protocol.reports.statuses import CANCELED, FAILURES
 from waypost._base.protocol.reports.traffic import OVERDUE_S, bucket_of
 from waypost.model import InstanceId, ServiceName
 
+# A service, an instance and its version. These are the first three fields of every key.
 Target = tuple[ServiceName, InstanceId, str]
-"""A service, an instance and its version. These are the first three fields of every key."""
+# A target, a status and a latency bucket.
 AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
-"""A service, an instance, its version, a status and a latency bucket."""
+# A target, a status and a route, such as "GET /orders/*".
 RouteKey = tuple[ServiceName, InstanceId, str, str, str]
-"""A service, an instance, its version, a status and a route, such as "GET /orders/*"."""
 
 # The markers that replace a latency bucket
 FAILED: Final = -1
-"""The attempt has failed."""
-UNTIMED: Final = -2
-"""The attempt has no meaningful duration."""
-OVERDUE: Final = -3
-"""The attempt is still open, and has had no response for ``OVERDUE_S``."""
+UNTIMED: Final = -2  # The attempt has no meaningful duration.
+OVERDUE: Final = -3  # The attempt is still open, and has had no response for `OVERDUE_S`.
+# The attempt was counted as a success, but has failed since. See `Retractions`.
 RETRACTED: Final = -4
-"""The attempt was counted as a success, but has failed since. See ``Retractions``."""
 
 # The prefixes of a status. Each one ends with a space.
+
+# The attempt is meant to wait, so its delay or cancellation shows no fault.
 LONG_POLL: Final = "long poll "
-"""The attempt is meant to wait, so its delay or cancellation shows no fault."""
+# A web page has made the request, for example for a script or an image.
 PAGE_PART: Final = "page part "
-"""A web page has made the request, for example for a script or an image."""
+# The key counts page loads that have failed because one of their parts had this status.
 PAGE_FAILURE: Final = "page failure "
-"""The key counts page loads that have failed because one of their parts had this status."""
 
 OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
-"""The latency bucket of an attempt that has taken ``OVERDUE_S``."""
 
 
 def split_status(text: str) -> tuple[str, str]:

@@ -13,14 +13,10 @@ import re
 from collections.abc import Hashable
 from typing import Final
 
-ROUTE_CHARS_MAX: Final = 200
-"""The length of a route. It fits long gRPC method names."""
-ROUTES_PER_REPORT_MAX: Final = 32
-"""The number of routes in a report, counted once for each instance and status."""
-GRPC: Final = "gRPC"
-"""The method of a gRPC call, whose route is its whole path."""
-_SEGMENTS_MAX: Final = 8
-"""The depth from which a path is cut, because it probably names a file."""
+ROUTE_CHARS_MAX: Final = 200  # Fits long gRPC method names.
+ROUTES_PER_REPORT_MAX: Final = 32  # A route counts once for each instance and status.
+GRPC: Final = "gRPC"  # The method of a gRPC call, whose route is its whole path.
+_SEGMENTS_MAX: Final = 8  # A deeper path is cut, because it probably names a file.
 _SEGMENT_CHARS_MAX: Final = 64
 
 _NOT_PATH: Final = re.compile(
@@ -30,35 +26,34 @@ _NOT_PATH: Final = re.compile(
     re.DOTALL,
 )
 _HTTP_METHOD: Final = re.compile(r"[A-Z][A-Z-]{0,15}")
-_GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)
-"""A path such as "/shop.Orders/Create"."""
+_GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)  # Such as "/shop.Orders/Create".
 
 # Patterns for a whole segment of a path
+
+# Such as "v1.2", which is not an id.
 _DOTTED_VERSION: Final = re.compile(r"v\d{1,2}(\.\d{1,2}){1,2}")
-"""A version such as "v1.2", which is not an id."""
+# A host name under a common domain, or an IPv6 or MAC address. These ids can resemble words.
 _ADDRESS: Final = re.compile(
     r".+\.(com|net|org|io|dev|edu|gov|local|internal|au|br|ca|cn|de|eu|fr|jp|nl|se|uk)"
     r"|.*:.*:.*"
 )
-"""A host name under a common domain, or an IPv6 or MAC address. These ids can resemble words."""
 
 # Patterns for the parts of a segment, such as "order" and "items" in "order-items"
 _SEPARATOR: Final = re.compile(r"[-_.:$]")
-_API_VERSION: Final = r"v\d{1,2}([a-z]+\d{0,2})?"
-"""A version such as "v2" or "v1beta1"."""
+_API_VERSION: Final = r"v\d{1,2}([a-z]+\d{0,2})?"  # Such as "v2" or "v1beta1".
 _TERM_WITH_DIGITS: Final = r"oauth2|2fa|s3|ec2|h2|k8s|i18n|ipv[46]|sha(1|256)|base64|mp[34]"
 _NOT_HEX_ID: Final = r"(?![a-fA-F]{8,}\Z)"
 _FIRST_WORD: Final = r"[a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20}"
 _KNOWN_ABBREVIATION: Final = r"API|CSV|HTML|HTTP|ID|JSON|PDF|SMS|URL|XML"
 _LATER_WORD: Final = r"[A-Z][a-z]{2,20}|As|At|By|Id|In|Me|Of|On|To|Up"
 _FINAL_ABBREVIATION: Final = r"[A-Z]{2,4}"
+# Words such as "orders", "getUserById" or "exportCSV". Random letters rarely have this form.
 _CAMEL_CASE: Final = (
     f"{_NOT_HEX_ID}({_FIRST_WORD})(({_KNOWN_ABBREVIATION})?({_LATER_WORD}))*"
     f"({_FINAL_ABBREVIATION})?"
 )
-"""Words such as "orders", "getUserById" or "exportCSV". Random letters rarely have this form."""
+# A part that is not an id. The last alternative accepts an empty part.
 _ORDINARY_PART: Final = re.compile(f"{_API_VERSION}|{_TERM_WITH_DIGITS}|{_CAMEL_CASE}|")
-"""A part that is not an id. The last alternative accepts an empty part."""
 
 
 def path_of(target: str) -> str:

@@ -8,39 +8,33 @@ WebSocket Close Code Number Registry.
 
 from typing import Final
 
-CONNECT: Final = "connect"
-"""The consumer could not connect."""
-RESET: Final = "reset"
-"""The connection broke before the response was complete."""
-TIMEOUT: Final = "timeout"
-"""The response did not arrive in time."""
-CANCELED: Final = "canceled"
-"""The caller stopped waiting, for example with ``asyncio.timeout``."""
+CONNECT: Final = "connect"  # The consumer could not connect.
+RESET: Final = "reset"  # The connection broke before the response was complete.
+TIMEOUT: Final = "timeout"  # The response did not arrive in time.
+CANCELED: Final = "canceled"  # The caller stopped waiting, for example with `asyncio.timeout`.
+# The provider's handler raised an exception, or the code in a consumer's `with` block did.
 EXCEPTION: Final = "exception"
-"""The provider's handler raised an exception, or the code in a consumer's ``with`` block did."""
-UNKNOWN: Final = "unknown"
-"""The reporter does not say why the attempt failed."""
+UNKNOWN: Final = "unknown"  # The reporter does not say why the attempt failed.
+# The call found no instance. Only figures use this label, because the call had no attempt.
 NO_INSTANCE: Final = "no_instance"
-"""The call found no instance. Only figures use this label, because the call had no attempt."""
-REDIRECT: Final = "redirect"
-"""The response was a redirect. That is a success, which reports count but do not list by status."""
+REDIRECT: Final = "redirect"  # A success, which reports count but do not list by status.
+# A browser's redirects did not end. Only a page load fails with this label.
 REDIRECT_LOOP: Final = "redirect_loop"
-"""A browser's redirects did not end. Only a page load fails with this label."""
-_NOT_MODIFIED: Final = 304
-"""The only 3xx status that does not send the client elsewhere."""
+_NOT_MODIFIED: Final = 304  # The only 3xx status that does not send the client elsewhere.
 
+# The statuses that count against an instance.
 FAILURES: Final = frozenset((
     CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN, REDIRECT_LOOP,
     "429", *map(str, range(500, 600)),
     "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "UNKNOWN",
 ))  # fmt: skip
-"""The statuses that count against an instance."""
+# Those that are not failures are client errors.
 STATUSES: Final = FAILURES | {
     *map(str, range(400, 500)),
     "ABORTED", "ALREADY_EXISTS", "CANCELLED", "FAILED_PRECONDITION", "INVALID_ARGUMENT",
     "NOT_FOUND", "OUT_OF_RANGE", "PERMISSION_DENIED", "UNAUTHENTICATED", "UNIMPLEMENTED",
 }  # fmt: skip
-"""All statuses. Those that are not failures are client errors."""
+
 _CLOSE_STATUSES: Final = {
     **dict.fromkeys((1000, 1001, 1005, 1012), ""),  # normal, going away, no code, restart
     1006: RESET,

@@ -57,24 +57,21 @@ from waypost.model import InstanceId, ServiceName
 
 _PAGE_ROLES: Final[dict[str, PageRole]] = {PAGE_PART: "part", PAGE_FAILURE: "failure"}
 
-_RowKey = tuple[ServiceName, InstanceId, str, str]
-"""A service, an instance, its version and a status prefix."""
+_RowKey = tuple[ServiceName, InstanceId, str, str]  # A target and a status prefix.
 
+# The further reports in which a success may be omitted. They take about a minute.
 _WAIT_REPORTS: Final = 12
-"""The number of further reports in which a success may be omitted. They take about a minute."""
 
-_Series = tuple[ServiceName, InstanceId, str, str]
-"""An ``AttemptKey`` without its latency bucket: a service, an instance, a version and a status."""
+_Series = tuple[ServiceName, InstanceId, str, str]  # An `AttemptKey` without its latency bucket.
 
 PageFault = Literal["error", "missing file", "client error"]
 
-_FAILED_PAGES_MAX: Final = 4_096
-"""The number of failed page loads that are remembered. Clients can invent any number of them."""
+_FAILED_PAGES_MAX: Final = 4_096  # Clients can invent any number of failed page loads.
 
 CallResult = Literal["answered", "failed", "no_instance"]
 
+# These statuses are not counted by route, because the route is not their cause.
 _WITHOUT_ROUTE: Final = (CONNECT, PAGE_PART + CONNECT, LONG_POLL + CANCELED)
-"""The statuses that are not counted by route, because the route is not their cause."""
 
 
 def build_rows(
@@ -193,12 +190,10 @@ def _split_key(key: AttemptKey) -> tuple[_Series, int]:
 class PagePart(NamedTuple):
     """A request that a web page has made, such as for a script or an image."""
 
-    load_id: bytes = b""
-    """The id of the page load that fails if this request fails, or b"" if there is none."""
+    load_id: bytes = b""  # The page load that fails if this request fails, or b"" if there is none.
+    # Whether the page works without the file, as it does without an image.
     may_be_missing: bool = False
-    """Whether the page works without the file, as it does without an image."""
-    may_redirect: bool = True
-    """False after so many redirects that another one shows a loop."""
+    may_redirect: bool = True  # False after so many redirects that another one shows a loop.
 
 
 def fault_of(part: PagePart, status: str) -> PageFault | None:
@@ -221,8 +216,8 @@ class FailedPages:
     __slots__ = ("_seen",)
 
     def __init__(self) -> None:
+        # An ordered set of (load id, fault) pairs, the oldest first.
         self._seen: dict[tuple[bytes, PageFault], None] = {}
-        """An ordered set of (load id, fault) pairs, the oldest first."""
 
     def add(self, load_id: bytes, fault: PageFault) -> bool:
         """Remember a fault of a page load. Return False if it was already known."""
@@ -250,14 +245,13 @@ class Tally:
 
     def __init__(self) -> None:
         self.attempts = defaultdict[AttemptKey, int](int)
-        """The attempts by service, instance, version, status and latency bucket."""
+        # Some of the failed attempts, with their route in the place of the bucket.
         self.routes = RouteCounts[RouteKey]()
-        """Some of the failed attempts, with their route in the place of the bucket."""
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)
+        # The time at which each open stream began, in nanoseconds.
         self.streams: dict[Hashable, int] = {}
-        """The time at which each open stream began, in nanoseconds."""
+        # The open streams that have not been counted, and the success that each would count as.
         self.uncounted: dict[Hashable, AttemptKey] = {}
-        """The open streams that have not been counted, and the success that each would count as."""
         self._retractions = Retractions()
         self._failed_pages = FailedPages()
 

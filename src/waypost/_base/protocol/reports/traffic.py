@@ -18,69 +18,45 @@ import msgspec
 
 Level = Literal["normal", "impaired", "failing"]
 
+# The failures that show a fault if most calls fail. Fewer are noise. The number cannot be higher,
+# because callers stop calling an instance after three failures.
 FAILURES_MIN: Final = 3
-"""The failures that show a fault if most calls fail. Fewer are noise.
-
-The number cannot be higher, because callers stop calling an instance after three failures.
-"""
-SAMPLE_MIN: Final = 5
-"""The failures that are needed to show a fault if most calls succeed."""
+SAMPLE_MIN: Final = 5  # The failures that are needed to show a fault if most calls succeed.
+# The share of failed calls from which the level is "failing". One broken instance of three exceeds
+# this share, but the first steps of a rollout do not.
 FAILING_SHARE: Final = 0.25
-"""The share of failed calls from which the level is "failing".
-
-One broken instance of three exceeds this share, but the first steps of a rollout do not.
-"""
+# The share of failed calls above which the level is "impaired". Many healthy services fail a
+# percent or two of their calls. A small sample of those calls can reach this share by chance, so
+# `SAMPLE_MIN` further failures are required.
 _IMPAIRED_SHARE: Final = 0.05
-"""The share of failed calls above which the level is "impaired".
 
-Many healthy services fail a percent or two of their calls. A small sample of those calls can reach
-this share by chance, so ``SAMPLE_MIN`` further failures are required.
-"""
-
-BUCKETS_PER_DOUBLING: Final = 3
-"""The resolution of the histogram. Each bucket ends 26% above the previous one."""
-BUCKETS: Final = 64
-"""The number of buckets. The last one holds every latency above about 160 s."""
-_FIRST_BOUND_NS: Final = 100_000
-"""The upper bound of the first bucket. Hardly any call over a network is faster."""
+BUCKETS_PER_DOUBLING: Final = 3  # Each bucket of the histogram ends 26% above the previous one.
+BUCKETS: Final = 64  # The last one holds every latency above about 160 s.
+_FIRST_BOUND_NS: Final = 100_000  # The first bucket's end. Hardly any network call is faster.
+# The usual interval between a consumer's reports. It lets a rollout react within seconds, and keeps
+# thousands of consumers cheap.
 REPORT_S: Final = 5.0
-"""The usual interval between a consumer's reports.
-
-The interval lets a rollout react within seconds, and keeps thousands of consumers cheap.
-"""
+# An attempt without a response is reported as overdue after this time. Many clients wait for
+# minutes or forever, so a rollout cannot wait for their timeouts.
 OVERDUE_S: Final = 5
-"""The time after which an attempt without a response is reported as overdue.
-
-Many clients wait for minutes or forever, so a rollout cannot wait for their timeouts.
-"""
+# How long a caller must have waited for its cancellation to count as a failed call. This is just
+# below one second, the shortest common timeout. A caller that stops sooner has probably lost
+# interest.
 PATIENCE_S: Final = 0.9
-"""How long a caller must have waited for its cancellation to count as a failed call.
-
-The value is just below one second, the shortest common timeout. A caller that stops sooner has
-probably lost interest.
-"""
+# The part of a call's explicit deadline during which the call counts as a long poll. A long poll is
+# meant to wait: the server responds shortly before the deadline, or the caller cancels it on exit.
+# Neither the wait nor the cancellation affects the state of the service.
 LONG_POLL_SHARE: Final = 0.9
-"""The part of a call's explicit deadline during which the call counts as a long poll.
-
-A long poll is meant to wait: the server responds shortly before the deadline, or the caller cancels
-it on exit. Neither the wait nor the cancellation affects the state of the service.
-"""
+# A stream that breaks after this age is no error, because every deployment ends such streams.
 STREAM_S: Final = 60.0
-"""A stream that breaks after this age does not count as an error.
-
-Every deployment ends such streams.
-"""
+# At this age, an open stream counts as a success. A rollout needs evidence well before `STREAM_S`,
+# and most streams that break do so sooner.
 SERVED_S: Final = 10.0
-"""The age at which an open stream counts as a success.
-
-A rollout needs evidence well before ``STREAM_S``, and most streams that break do so sooner.
-"""
+# A consumer's own name is cut to this length, so that it cannot fill a node's memory.
 CONSUMER_CHARS_MAX: Final = 128
-"""The length at which a consumer's own name is cut, so that it cannot fill a node's memory."""
+# The most instances, and the most services, in one frame, which keeps it cheap.
 ROWS_PER_REPORT_MAX: Final = 200
-"""The maximum number of instances, and of services, in one frame, which keeps it cheap."""
-REPORT_BYTES_MAX: Final = 256 << 10
-"""The maximum size of a report, which leaves room for full histograms and long names."""
+REPORT_BYTES_MAX: Final = 256 << 10  # Leaves room for full histograms and long names.
 
 TrafficSource = Literal["python", "proxy", "tcp", "envoy", "grpc", "log", "provider"]
 """The kind of program that has counted the attempts.
@@ -108,11 +84,9 @@ Those requests are not independent, so a rollout counts each page load as one ca
 _BOUNDS_NS: Final = [
     ceil(_FIRST_BOUND_NS * 2 ** (bucket / BUCKETS_PER_DOUBLING)) for bucket in range(BUCKETS - 1)
 ]
+# Returns the histogram bucket for a latency in nanoseconds. Every call uses it, so it is a
+# `partial`, which is faster than a Python function.
 bucket_of: Final[Callable[[int], int]] = partial(bisect_right, _BOUNDS_NS)
-"""Return the histogram bucket for a latency in nanoseconds.
-
-Every call uses this function, so it is a ``partial``, which is faster than a Python function.
-"""
 
 
 def level_of(failed: float, total: float) -> Level:
@@ -145,22 +119,18 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     """The attempts of one period."""
 
     requests: int = 0
+    # The attempts that the instance failed or rejected, without client errors like 404.
     errors: int = 0
-    """The attempts that the instance failed or rejected. This excludes client errors like 404."""
+    # The number of attempts in each bucket, without the errors. Empty buckets are omitted. An
+    # attempt that the consumer itself has ended counts with the time that it waited. A gRPC stream
+    # is in no bucket, because the application decides how long it lasts.
     latency: dict[int, int] = {}
-    """The number of attempts in each bucket, without the errors. Empty buckets are omitted.
-
-    An attempt that the consumer itself has ended counts with the time that it waited. A gRPC
-    stream is in no bucket, because the application decides how long it lasts.
-    """
     client_errors: int = 0
-    """The attempts that were answered with a client error."""
+    # The attempts that became overdue in this period. They count as requests when they end.
     overdue: int = 0
-    """The attempts that became overdue in this period. They count as requests when they end."""
+    # The errors and client errors by their label in `STATUSES`, as far as it is known.
     statuses: dict[str, int] = {}
-    """The errors and client errors by their label in ``STATUSES``, as far as it is known."""
-    redirects: int = 0
-    """The attempts that were answered with a 3xx status other than 304."""
+    redirects: int = 0  # The attempts that were answered with a 3xx status other than 304.
 
     def add(self, other: Counts) -> None:
         """Add the attempts of another period or consumer."""
@@ -191,36 +161,31 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     id: str
     version: str
     counts: Counts
+    # The route, status and number of some of the errors. See `routes`.
     routes: list[tuple[str, str, int]] = []
-    """The route, status and number of some of the errors. See ``routes``."""
+    # Whether the attempts are overdue or canceled long polls. See `LONG_POLL_SHARE`.
     is_long_poll: bool = False
-    """Whether the attempts are overdue or canceled long polls. See ``LONG_POLL_SHARE``."""
     page_role: PageRole = ""
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):
     """The calls to one service in one period."""
 
-    answered: int = 0
-    """The calls that ended with a success or a client error."""
-    failed: int = 0
-    """The calls whose attempts all failed, or that found no instance."""
-    no_instance: int = 0
-    """The failed calls that found no instance, and therefore had no attempt."""
+    answered: int = 0  # The calls that ended with a success or a client error.
+    failed: int = 0  # The calls whose attempts all failed, or that found no instance.
+    no_instance: int = 0  # The failed calls that found no instance, and therefore had no attempt.
 
 
 class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     """The body of a ``TRAFFIC`` frame."""
 
-    consumer: str
-    """The name of the client program, as in ``Watch``."""
-    period_ms: int
-    """The length of the period that the report covers, which ends when the report is sent."""
+    consumer: str  # The name of the client program, as in `Watch`.
+    period_ms: int  # The period that the report covers ends when the report is sent.
     services: dict[str, list[InstanceCounts]]
     calls: dict[str, CallCounts] = {}
     source: TrafficSource = "python"
+    # Whether the source has dropped some attempts, which marks the figures as partial.
     is_partial: bool = False
-    """Whether the source has dropped some attempts, which marks the figures as partial."""
 
 
 decode_report: Final = msgspec.msgpack.Decoder(TrafficReport).decode

@@ -53,8 +53,8 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import ServiceName, namespace_of
 
+# A `wanted` entry that makes `_shown_entry` include the `mtls` setting of a service.
 _WITH_MTLS: Final = DeclaredService(mtls="enforced")
-"""A ``wanted`` entry that makes ``_shown_entry`` include the ``mtls`` setting of a service."""
 
 
 async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> ConfigurationResult:

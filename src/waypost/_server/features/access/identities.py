@@ -73,15 +73,12 @@ from waypost.errors import Denied, Invalid, Rejected, Unavailable, shortened
 
 SHA256_BYTES: Final = 32
 
+# One hour suffices to set up a machine, and limits the risk of a leaked invite.
 INVITE_MS: Final = 3_600_000
-"""The lifetime of an invite.
-
-One hour is long enough to set up a machine, and short enough to limit the risk of a leaked invite.
-"""
 
 _ONE_MINUTE_MS: Final = 60_000
+# How long a listing waits for the quorum before it shows what this node knows.
 _CATCH_UP_S: Final = 1.0
-"""How long a listing waits for the quorum before it shows what this node knows."""
 
 
 def _require_operator(what: str) -> None:
@@ -158,25 +155,18 @@ class _Listing(NamedTuple):
     """The identities that the principal may see, each with its tokens."""
 
     identities: list[tuple[IdentityView, list[TokenView]]]
-    is_current: bool
-    """Whether a quorum has confirmed that no change is missing."""
+    is_current: bool  # Whether a quorum has confirmed that no change is missing.
 
 
 class _Result(NamedTuple):
     """The fields of ``AccessState`` that depend on the operation."""
 
+    # The result of the committed command. For "allow", it is 1 if the identity was created or
+    # changed. For "revoke", it is the number of removed instances.
     outcome: int = 0
-    """The result of the committed command.
-
-    For "allow", it is 1 if the identity was created or changed. For "revoke", it is the number of
-    removed instances.
-    """
-    sent_to: Sequence[str] = ()
-    """The nodes that received the cluster secret."""
-    keys_failure: str = ""
-    """The reason why the keys of a new trust rule's issuer cannot be loaded."""
-    ended: Ended = Ended()
-    """The counts of what a change to a trust rule has removed."""
+    sent_to: Sequence[str] = ()  # The nodes that received the cluster secret.
+    keys_failure: str = ""  # Why the keys of a new trust rule's issuer cannot be loaded.
+    ended: Ended = Ended()  # The counts of what a change to a trust rule has removed.
     warning: str = ""
 
 

@@ -70,32 +70,23 @@ from waypost._server.registry.views.filtered_catalog import FilteredCatalog
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected, Unavailable
 
+# How long the check waits after a node has restarted or failed. A client notices a silent node and
+# completes its longest backoff within this time.
 RECONNECT_S: Final = 10
-"""How long the check waits after a node has restarted or failed.
-
-A client notices a silent node and completes its longest backoff within this time.
-"""
 
 
 class _GrantChange(NamedTuple):
     before: Grants
-    after: Grants | None
-    """None if the change removes the identity."""
+    after: Grants | None  # None if the change removes the identity.
 
 
 class Loss(msgspec.Struct, frozen=True):
-    grants: dict[str, _GrantChange] = {}
-    """The change of each identity that loses any grant, by name."""
-    tokens: dict[bytes, str] = {}
-    """The identity of each token that ends, by the hash of the token."""
-    fingerprint: str = ""
-    """The previous fingerprint if the change ends its validity, or else ""."""
-    ends_secret: bool = False
-    """Whether the change replaces the cluster secret."""
-    new_mode: str = ""
-    """The security mode after the change, or "" if it stays the same."""
-    closes_dns: bool = False
-    """Whether the nodes stop answering the DNS queries of other machines."""
+    grants: dict[str, _GrantChange] = {}  # For each identity that loses any grant, by name.
+    tokens: dict[bytes, str] = {}  # The identity of each token that ends, by the hash of the token.
+    fingerprint: str = ""  # The previous fingerprint if the change ends its validity, or else "".
+    ends_secret: bool = False  # Whether the change replaces the cluster secret.
+    new_mode: str = ""  # The security mode after the change, or "" if it stays the same.
+    closes_dns: bool = False  # Whether the nodes stop answering the DNS queries of other machines.
 
 
 def _loss_of(before: Catalog, command: Command) -> Loss:
@@ -196,8 +187,8 @@ class _LossEffects:
         self._node = registry.node
         self._clients = registry.connection_tracker.clients
         self._loss = loss
+        # The cached results of `_is_lost`, because many clients share an identity.
         self._lost_needs: dict[tuple[str, Need], bool] = {}
-        """The cached results of ``_is_lost``, because many clients share an identity."""
 
     def on_client(self, client: SeenClient) -> str:
         """Return the first effect on a client, or "" if there is none."""
@@ -330,17 +321,12 @@ def _allows(catalog: FilteredCatalog, need: Need) -> bool:
 class Findings(msgspec.Struct, frozen=True):
     """The effect of a loss on the clients of one node."""
 
-    lines: list[str]
-    """A description of each connected client and disconnected provider that is affected."""
-    wait_s: float
-    """The time until the clients from before the node's restart have reconnected."""
+    lines: list[str]  # One for each connected client and disconnected provider that is affected.
+    wait_s: float  # The time until the clients from before the node's restart have reconnected.
+    # A description of each affected client that has recently left this node, by client id. Such a
+    # client may have stopped. It counts only if some node lists its id in `connected`.
     departed: dict[str, str] = {}
-    """A description of each affected client that has recently left this node, by client id.
-
-    Such a client may have stopped. It counts only if some node lists its id in ``connected``.
-    """
-    connected: list[str] = []
-    """The ids of this node's clients whose identities lose grants."""
+    connected: list[str] = []  # The ids of this node's clients whose identities lose grants.
 
 
 class InUseCheck:
@@ -351,8 +337,8 @@ class InUseCheck:
         self._node = registry.node
         self._clients = registry.connection_tracker.clients
         self._departures = registry.connection_tracker.departures
+        # The time at which this node restarted, or 0 if it has no secret from an earlier run.
         self._restarted_ns = self._node.clock() if self._node.keys.were_stored else 0
-        """The time at which this node restarted, or 0 if it has no secret from an earlier run."""
         self._channel: Channel
 
     def attach(self) -> None:

@@ -40,22 +40,22 @@ from waypost._server.runtime.problems import Shows, listed, per_service
 from waypost._server.tenants import tenant_of
 from waypost.model import Instance, InstanceId, InstanceKey, Record, Revision, ServiceName
 
+# How often an unchanged report is relayed, so that a node that has restarted soon has it.
 RELAY_NS: Final = 5_000_000_000
-"""How often an unchanged report is relayed, so that a node that has restarted soon has it."""
+# How long a lost instance counts as running. It is long enough for an alert to fire.
 LOST_NS: Final = 600_000_000_000
-"""How long a lost instance counts as running. It is long enough for an alert to fire."""
-_TENANT_CALLERS_MAX: Final = 50_000
-"""The callers in all reports of one tenant, which then take at most about 25 MB."""
+_TENANT_CALLERS_MAX: Final = 50_000  # In all of a tenant's reports, which take at most about 25 MB.
+# The lost instances that are kept per service. No quota counts them any more.
 _LOST_MAX: Final = 100
-"""The number of lost instances that are retained for a service. No quota counts them any more."""
 
+# How long a difference lasts before it is a problem, which covers a failover and an apply.
 GRACE_NS: Final = 60_000_000_000
-"""How long a difference lasts before it is a problem, which covers a failover and an apply."""
+# {0} is a service with a note, such as "orders expires in 1.5 days".
 _OVERDUE: Final = (
     "A certificate for mutual TLS of {0}. The log of 'waypost run' says why the instance cannot "
     "renew it."
 )
-"""``{0}`` is a service with a note, such as "orders expires in 1.5 days"."""
+
 _UNCONFIRMED: Final = (
     "Mutual TLS for {0} is not confirmed. These instances may admit or refuse the wrong "
     "callers. Check that they run with --mtls and reach the registry, or stop them."
@@ -69,8 +69,8 @@ _OPEN_TO_NEIGHBORS: Final = (
     'check that its file has mtls = "enforced", and deploy again.'
 )
 
+# The time since which an instance has been behind, by its id and the digest that it reports.
 _Behind = dict[tuple[InstanceId, bytes], int]
-"""The time since which an instance has been behind, by its id and the digest that it reports."""
 
 
 class _Received(NamedTuple):
@@ -97,8 +97,7 @@ class Reported(NamedTuple):
 
 class _Lost(NamedTuple):
     instance: Instance
-    since_ns: int
-    """The time at which the instance left the catalog."""
+    since_ns: int  # When the instance left the catalog.
 
 
 class InboundReports:
@@ -253,15 +252,14 @@ class ProtectionProblems:
         self._node = node
         self._reports = reports
         self._admission_of = admission_of
+        # A note on the expiry of each service's oldest certificate, if its renewal is overdue.
         self._overdue: dict[ServiceName, str] = {}
-        """A note on the expiry of each service's oldest certificate, if its renewal is overdue."""
         self._behind: dict[ServiceName, _Behind] = {}
+        # The time since which each service is not enforced, although a file expects that.
         self._unenforced_since_ns: dict[ServiceName, int] = {}
-        """The time since which each service is not enforced, although a file expects that."""
+        # A note on the instances of each enforced service whose own port is unprotected.
         self._open_to_neighbors: dict[ServiceName, str] = {}
-        """A note on the instances of each enforced service whose own port is unprotected."""
-        self._reviewed_ns = 0
-        """The time at which the latest review began."""
+        self._reviewed_ns = 0  # When the latest review began.
         self._task: asyncio.Task[None] | None = None
 
     def attach(self) -> None:

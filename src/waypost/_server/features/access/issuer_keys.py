@@ -35,40 +35,33 @@ from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
-FETCH_S: Final = 3.0
-"""The timeout for each step of a request to the issuer. Clients do not wait much longer."""
-DOCUMENT_BYTES_MAX: Final = 256 << 10
-"""The maximum size of an issuer's response, which is enough for hundreds of keys."""
-_REDIRECTS_MAX: Final = 3
-"""The number of redirects that a request follows. An issuer that has moved a path needs one."""
+FETCH_S: Final = 3.0  # For each step of a request to the issuer. Clients do not wait much longer.
+DOCUMENT_BYTES_MAX: Final = 256 << 10  # Enough for hundreds of keys.
+_REDIRECTS_MAX: Final = 3  # An issuer that has moved a path needs one.
 
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
+# All are asymmetric, because an issuer's keys are public.
 ALGORITHMS: Final = (*_RSA, "ES256", "ES384", "ES512", "EdDSA")
-"""The accepted algorithms. All are asymmetric, because an issuer's keys are public."""
+# Keys are fetched again at this age. A withdrawn key then stops working, and an outage of the
+# issuer is reported before JWTs expire.
 REFRESH_NS: Final = 30 * 10**9
-"""The age at which keys are fetched again.
-
-A withdrawn key then stops working, and an outage of the issuer is reported before JWTs expire.
-"""
+# The minimum time between fetches that JWTs cause, so that forgers cannot flood the issuer.
 RETRY_NS: Final = 5 * 10**9
-"""The minimum time between fetches that JWTs cause, so that forgers cannot flood the issuer."""
+# How long keys are used while the issuer is down, which leaves time to repair it.
 STALE_NS: Final = 6 * 3600 * 10**9
-"""How long keys are used while the issuer is down, which leaves time to repair it."""
+# How long a JWT with an unknown key waits for newer keys. Such a JWT may also be forged.
 _WAIT_S: Final = 1.0
-"""How long a JWT with an unknown key waits for newer keys. Such a JWT may also be forged."""
-STUCK_S: Final = 20
-"""The time after which a fetch counts as failed. File reads and name lookups have no timeout."""
-_KEYS_MAX: Final = 8
-"""The maximum number of keys that are tried for one JWT, which bounds the work for a forged one."""
+STUCK_S: Final = 20  # A fetch then counts as failed. File reads and name lookups have no timeout.
+_KEYS_MAX: Final = 8  # The keys that are tried for one JWT, which bounds the work for a forged one.
+# The largest RSA keys, which bound the time for a check. Issuers use 4,096 bits and 65,537.
 _RSA_BITS_MAX: Final = 8_192
 _RSA_EXPONENT_MAX: Final = 2**32
-"""The largest RSA keys, which bound the time for a check. Issuers use 4,096 bits and 65,537."""
+
+# The fields of a key that are read. The library would take long to validate a private key.
 _PUBLIC_FIELDS: Final = ("kty", "kid", "use", "alg", "crv", "x", "y", "n", "e")
-"""The fields of a key that are read. The library would take long to validate a private key."""
+# The uses of a key that signs JWTs. The "x509-svid" keys of a SPIFFE bundle sign certificates.
 _KEY_USES: Final = (None, "sig", "jwt-svid")
-"""The uses of a key that signs JWTs. The "x509-svid" keys of a SPIFFE bundle sign certificates."""
-_FAILURE_CHARS_MAX: Final = 300
-"""The maximum length of the reason for a failed fetch, which can quote the issuer's response."""
+_FAILURE_CHARS_MAX: Final = 300  # The reason for a failed fetch can quote the issuer's response.
 
 
 def read_key_set(rule: TrustRule) -> list[Any]:
@@ -201,10 +194,10 @@ type _Jwk = jwt.PyJWK  # Unlike the annotation of a field, an alias does not imp
 
 class _Key(NamedTuple):
     id: str | None
+    # The key for each algorithm that it accepts. Before PyJWT 2.16, a `PyJWK` has only one.
     by_algorithm: dict[str, _Jwk]
-    """The key for each algorithm that it accepts. Before PyJWT 2.16, a ``PyJWK`` has only one."""
+    # A digest of the public key, which is the same for every way to write the key.
     fingerprint: str
-    """A digest of the public key, which is the same for every way to write the key."""
 
 
 def unverified_claims(text: str) -> dict[str, Any]:
@@ -232,12 +225,10 @@ class Issuer:
         self._clock = clock
         self._keys: list[_Key] = []
         # These times start so far in the past that the first fetch is due at once.
-        self._fetched_ns = clock() - STALE_NS
-        """The time at which a key set was last loaded."""
+        self._fetched_ns = clock() - STALE_NS  # When a key set was last loaded.
+        # When the latest fetch ended, or began if it is still in progress.
         self.attempted_ns = clock() - REFRESH_NS
-        """The time at which the latest fetch ended, or began if it is still in progress."""
-        self._requested_ns = clock() - RETRY_NS
-        """The time at which a JWT last caused a fetch."""
+        self._requested_ns = clock() - RETRY_NS  # When a JWT last caused a fetch.
         self._fetching: asyncio.Future[list[_Key]] | None = None
         self._failure = ""
 

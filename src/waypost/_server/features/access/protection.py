@@ -61,27 +61,23 @@ from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.errors import CutOff, Rejected
 from waypost.model import ServiceName
 
+# From this age on, a report no longer counts as current. It outlasts a proxy's failover.
 _STALE_NS: Final = 6 * RELAY_NS
-"""The age from which a report no longer counts as current. It outlasts a proxy's failover."""
+# How long to wait for a missing report, because the instance or this node may be new.
 _REPORT_WAIT_NS: Final = 2 * RELAY_NS
-"""How long to wait for a missing report, because the instance or this node may be new."""
-_POLL_S: Final = 0.5
-"""The pause between two searches for such a report, each of which reads all instances."""
+_POLL_S: Final = 0.5  # Between two searches for such a report, each of which reads all instances.
+# The cache of stamps is cleared at this many services, to bound its memory.
 _CACHED_MAX: Final = 4_096
-"""The number of services at which the cache of stamps is cleared, to bound its memory."""
+# A proxy can add its own service up to this many enforced ones, which leaves room for operators.
 _SELF_ENFORCED_MAX: Final = ENFORCED_MAX // 2
-"""The enforced services up to which a proxy can add its own, which leaves room for operators."""
-_LISTED_MAX: Final = 500
-"""The maximum number of listed callers, for the verified ones and for the others separately."""
-_IDS_MAX: Final = 100
-"""The number of instances in each list of a state, which keeps the response small."""
+_LISTED_MAX: Final = 500  # For the verified callers and for the others separately.
+_IDS_MAX: Final = 100  # The instances in each list of a state, which keeps the response small.
 
 
 class _CachedStamps(NamedTuple):
     """The stamp of each permitted caller of a service, by the name in its certificates."""
 
-    version: object
-    """The ``IdentityTable.callers_version`` at which the stamps were collected."""
+    version: object  # The `IdentityTable.callers_version` at which the stamps were collected.
     cluster_version: int
     stamps: dict[str, str]
 
@@ -89,12 +85,9 @@ class _CachedStamps(NamedTuple):
 class _Progress(enum.Enum):
     """How far an instance has followed the current admission of its service."""
 
-    UNCONFIRMED = enum.auto()
-    """The instance has not confirmed whether mutual TLS is enforced."""
-    OUTDATED = enum.auto()
-    """The instance enforces mutual TLS, but with an older admission."""
-    DONE = enum.auto()
-    """The instance has nothing left to confirm."""
+    UNCONFIRMED = enum.auto()  # The instance has not confirmed whether mutual TLS is enforced.
+    OUTDATED = enum.auto()  # The instance enforces mutual TLS, but with an older admission.
+    DONE = enum.auto()  # The instance has nothing left to confirm.
 
 
 class _Tally(NamedTuple):
@@ -102,10 +95,8 @@ class _Tally(NamedTuple):
 
     unconfirmed: list[str]
     outdated: list[str]
-    reports: list[InboundReport]
-    """The reports of the registered instances."""
-    total: int
-    """The number of registered instances."""
+    reports: list[InboundReport]  # Of the registered instances.
+    total: int  # The number of registered instances.
 
 
 class ServiceProtection:

@@ -16,13 +16,10 @@ from waypost.errors import Unauthenticated, shortened
 
 log = logging.getLogger("waypost.server")
 
+# The different reasons that are logged for a rule, or for all unverified JWTs. That is enough for a
+# person who tries out a rule.
 LINES_PER_MINUTE: Final = 10
-"""The number of different reasons that are logged for a rule, or for all unverified JWTs.
-
-It is enough for a person who tries out a rule.
-"""
-_QUOTED_CHARS_MAX: Final = 200
-"""The maximum length of a quoted claim, which fits the subjects of GitHub and Nomad."""
+_QUOTED_CHARS_MAX: Final = 200  # For a claim. The subjects of GitHub and Nomad fit.
 
 
 class InvalidClaim(Unauthenticated):
@@ -43,8 +40,8 @@ class NearMiss(NamedTuple):
 
     rule: TrustRule
     claims: Claims
+    # The name and the required glob of each claim that does not match.
     unmet: list[tuple[str, str]]
-    """The name and the required glob of each claim that does not match."""
 
     def distance(self) -> tuple[int, int]:
         """Return a key that is smallest for the rule that the client probably meant.

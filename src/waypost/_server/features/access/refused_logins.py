@@ -23,17 +23,14 @@ from waypost._server.registry.peers import Channel
 from waypost._server.runtime.problems import listed
 from waypost._server.tenants import SharedLimit
 
+# How long an identity without a valid token is reported after its last refusal. Its client may not
+# try again, so the time lets an alert reach an operator.
 LOCKED_OUT_S: Final = 300
-"""How long an identity without a valid token is reported after its last refusal.
-
-Its client may not try again, so the time lets an alert reach an operator.
-"""
+# How long a workload may present an expired token. Many log in again only when it is refused.
 RENEWAL_S: Final = 10
-"""How long a workload may present an expired token. Many log in again only when it is refused."""
-IDENTITIES_MAX: Final = 1_000
-"""The number of refused identities to track, which take about 2 ms to review."""
+IDENTITIES_MAX: Final = 1_000  # This many refused identities take about 2 ms to review.
+# How long a peer's problem lasts unless it is repeated, which allows for a busy peer.
 _RELAYED_S: Final = 5
-"""How long a peer's problem lasts unless it is repeated, which allows for a busy peer."""
 
 _decode_problems: Final = msgspec.msgpack.Decoder(list[NodeProblem]).decode
 
@@ -42,10 +39,9 @@ class _Refusal(NamedTuple):
     """The refusals of one identity."""
 
     last_s: float
-    grace_ends_s: float
-    """The end of the grace period, in which a refusal is ignored if there is a valid token."""
+    grace_ends_s: float  # Until then, a refusal is ignored if there is a valid token.
+    # The end of the identity's tokens at the last refusal. A later end means a new token.
     valid_until_ms: float
-    """The end of the identity's tokens at the last refusal. A later end means a new token."""
 
 
 class RefusedLogins:
@@ -53,12 +49,12 @@ class RefusedLogins:
         self._registry = registry
         self._node = registry.node
         self._refusals: dict[str, _Refusal] = {}
+        # Limits the size of `_refusals`, and divides that limit among the tenants.
         self._shares = SharedLimit(IDENTITIES_MAX)
-        """Limits the size of ``_refusals``, and divides that limit among the tenants."""
+        # The problems that this node found in its latest review, by subject.
         self._own_problems: dict[str, NodeProblem] = {}
-        """The problems that this node found in its latest review, by subject."""
+        # The latest problem of any peer for each subject, and the time of its arrival.
         self._relayed: dict[str, tuple[NodeProblem, float]] = {}
-        """The latest problem of any peer for each subject, and the time of its arrival."""
 
         self._channel: Channel
 

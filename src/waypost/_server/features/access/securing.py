@@ -18,8 +18,9 @@ from waypost.errors import Invalid, Unavailable
 
 log = logging.getLogger("waypost.server")
 
+# How often to check whether the registry is secured. A longer interval would delay startup.
 _AGAIN_S: Final = 0.02
-"""How often to check whether the registry is secured. A longer interval would delay startup."""
+
 _OPEN: Final = (
     "This registry is open, so any client that can reach it may read and change everything. Run "
     "'waypost secure' first, or start this node with --insecure if you trust the whole network."

@@ -20,17 +20,14 @@ from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import FairQueue, SharedLimit, describe
 from waypost.errors import Overloaded
 
-CPU_PERCENT: Final = 25
-"""The share of the node's time that checks may take. It suffices for about 1,000 per second."""
+CPU_PERCENT: Final = 25  # Of the node's time. It suffices for about 1,000 checks per second.
+# The logins that may wait for a check or for keys. One address may have a quarter of them, which
+# take about a second to check.
 LOGINS_MAX: Final = 4_096
-"""The maximum number of logins that wait for a check or for keys.
-
-One address may have a quarter of them, which take about a second to check.
-"""
+# How far the checks may run ahead of their share, so that ordinary logins need no timer.
 _BURST_S: Final = 0.1
-"""How far the checks may run ahead of their share, so that ordinary logins need no timer."""
+# The extra time that the queue waits after it has used its share, so several checks can follow.
 _BATCH_S: Final = _BURST_S / 10
-"""The extra time that the queue waits after it has used its share, so several checks can follow."""
 
 
 class InTurn(Protocol):
@@ -54,17 +51,14 @@ class SignatureChecks:
     """The queue of a node's signature checks, in which tenants and addresses take turns."""
 
     def __init__(self) -> None:
+        # The logins in progress, plus the checks of canceled logins that are still queued.
         self._logins = SharedLimit(LOGINS_MAX)
-        """The logins in progress, plus the checks of canceled logins that are still queued."""
         self._queue = FairQueue[_QueuedCheck]()
+        # The event loop time at which the CPU time of the past checks will be paid off. Each check
+        # moves it forward. With a share of 25%, a check of 1 ms adds 4 ms. The queue pauses while
+        # this time is more than `_BURST_S` in the future.
         self._paid_until_s = 0.0
-        """The event loop time at which the CPU time of the past checks will be paid off.
-
-        Each check moves this time forward. With a share of 25%, a check of 1 ms adds 4 ms. The
-        queue pauses while this time is more than ``_BURST_S`` in the future.
-        """
-        self._is_scheduled = False
-        """Whether ``_run`` is running, or has arranged to be called again."""
+        self._is_scheduled = False  # Whether `_run` is running, or has arranged to be called again.
 
     def has_room(self, account: str) -> bool:
         return self._logins.has_room(account)

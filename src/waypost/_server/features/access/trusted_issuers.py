@@ -76,8 +76,7 @@ class _Choice(NamedTuple):
 
     rule: TrustRule
     match: Match
-    precedents: tuple[str, ...]
-    """The precedents that the login adds to the rule."""
+    precedents: tuple[str, ...]  # Those that the login adds to the rule.
 
 
 def choose(
@@ -173,10 +172,10 @@ class _Refusal(NamedTuple):
 class _Results:
     """The results of the signature checks that have ended for one login."""
 
+    # The fingerprint of the signing key, by the name of each rule that accepts the JWT.
     signers: dict[str, str] = field(default_factory=dict[str, str])
-    """The fingerprint of the signing key, by the name of each rule that accepts the JWT."""
+    # The names of the rules whose keys are up to date, and have not signed the JWT.
     lacking: set[str] = field(default_factory=set[str])
-    """The names of the rules whose keys are up to date, and have not signed the JWT."""
     refusals: list[_Refusal] = field(default_factory=list[_Refusal])
 
 
@@ -197,12 +196,12 @@ class TrustedIssuers:
     """The issuers of a node's trust rules, with one ``Issuer`` for each key location."""
 
     def __init__(self, node: Node) -> None:
+        # Called with the identity of each JWT whose only fault is its age.
         self.on_expired_jwt: list[Callable[[str], None]] = []
-        """Callbacks that receive the identity of each JWT whose only fault is its age."""
         self._node = node
         self._issuers: dict[tuple[str, ...], Issuer] = {}
+        # The import of the libraries of `issuer_keys`, or None until a rule needs them.
         self._import: asyncio.Future[None] | None = None
-        """The import of the libraries of ``issuer_keys``, or None until a rule needs them."""
         self._checks = SignatureChecks()
         self._log = RefusalLog(node.clock)
 

@@ -32,10 +32,11 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
 from waypost.model._limits import ITEMS_MAX
 
+# The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame.
 PROBED_BYTES_MAX: Final = 4 << 20
-"""The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame."""
+# The action that an error names if a token may not act as a machine's agent.
 RUN_AGENT: Final = "run the agent of"
-"""The action that an error names if a token may not act as a machine's agent."""
+
 _LOST_OUTPUT: Final = "The agent cannot report its checks. See the agent's log."
 _NO_ROOM_OUTPUT: Final = "The agent has no room for this check. Remove some of its owner's checks."
 

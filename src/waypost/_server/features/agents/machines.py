@@ -52,8 +52,9 @@ from waypost.errors import Rejected, UnknownNode
 
 log = logging.getLogger("waypost.health_checks")
 
+# How long a dead machine stays in the catalog. The value is Consul's `reconnect_timeout`.
 REMOVE_AFTER_MS: Final = 72 * 3_600_000
-"""How long a dead machine stays in the catalog. The value is Consul's ``reconnect_timeout``."""
+
 ALIVE_OUTPUT: Final = "Agent alive and reachable"
 
 

@@ -49,6 +49,7 @@ from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import Revision, ServiceName
 
+# The commands that can end a token's access to data that an agent has cached.
 _REVOKING: Final = (
     AddCredential,
     Apply,
@@ -60,10 +61,8 @@ _REVOKING: Final = (
     RevokeIdentity,
     SetAccess,
 )
-"""The commands that can end a token's access to data that an agent has cached."""
 
-_VERSION_BYTES: Final = 8
-"""The size of a listing's random version, with which two versions practically never collide."""
+_VERSION_BYTES: Final = 8  # Two random versions of a listing then practically never collide.
 
 
 class _ChangeSummary:
@@ -111,8 +110,8 @@ class ForwardingAgent(msgspec.Struct, frozen=True):
 
     name: NodeName
     address: str
+    # The agent's own principal. Each request is authenticated by its own token.
     principal: Principal | None
-    """The agent's own principal. Each request is authenticated by its own token."""
     default: AgentDefault = NO_AGENT
 
     def require_grant(self) -> None:

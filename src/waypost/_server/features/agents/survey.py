@@ -18,11 +18,9 @@ from waypost._server.runtime.chunking import (
 )
 from waypost._server.runtime.problems import listed
 
+# How long a dead agent is an error. Afterwards, its machine was probably retired. The registry
+# cannot tell the two apart, so the time only lets an alert reach an operator.
 SILENT_MS: Final = 15 * 60_000
-"""How long a dead agent is an error. Afterwards, its machine was probably retired.
-
-The registry cannot tell the two apart, so the time only lets an alert reach an operator.
-"""
 
 
 class AgentHealth(msgspec.Struct, frozen=True, gc=False):
@@ -54,13 +52,13 @@ class AgentSurvey:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # The revision of the checks at the latest review, or -1 before the first one.
         self._revision = -1
-        """The revision of the checks at the latest review, or -1 before the first one."""
         self._up = 0
+        # The machines whose agent has been dead for less than `SILENT_MS`, without a stop.
         self._silent: list[str] = []
-        """The machines whose agent has been dead for less than ``SILENT_MS``, without a stop."""
+        # The machines whose agent was stopped cleanly, or has been dead for longer.
         self._gone: list[str] = []
-        """The machines whose agent was stopped cleanly, or has been dead for longer."""
 
     def update(self) -> Steps[None]:
         """Review all agents, unless none can have changed."""

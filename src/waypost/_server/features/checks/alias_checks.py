@@ -78,10 +78,10 @@ class AliasChecks:
         self._evaluate = evaluate
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
+        # The checks that mirror each service. The inner dicts serve as ordered sets.
         self._by_service: dict[ServiceName, dict[RosterEntry, None]] = {}
-        """The checks that mirror each service. The inner dicts serve as ordered sets."""
+        # The services whose alias checks are waiting to be reevaluated, in order.
         self._changed: dict[ServiceName, None] = {}
-        """The services whose alias checks are waiting to be reevaluated, in order."""
         self._task: asyncio.Task[None] | None = None
 
     def add(self, entry: RosterEntry) -> None:

@@ -44,11 +44,9 @@ from waypost._server.transport.allowed_addresses import ANYWHERE
 
 _MASK: Final = 2**64 - 1
 
+# How long a member may be unreachable before its health checks move to other members. That spans
+# many heartbeats, so a brief network delay does not cause a reassignment.
 CONTACT_TIMEOUT_NS: Final = 2_000_000_000
-"""How long a member may be unreachable before its health checks move to other members.
-
-The timeout spans many heartbeats, so a brief network delay does not cause a reassignment.
-"""
 
 
 def seed_of(*names: str) -> int:
@@ -147,10 +145,9 @@ class Members:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.all: tuple[NodeName, ...] = (node.name,)
-        """All members, including the unreachable ones."""
+        self.all: tuple[NodeName, ...] = (node.name,)  # Includes the unreachable members.
+        # The members that are known to be running. They share the checks.
         self.living: tuple[NodeName, ...] = (node.name,)
-        """The members that are known to be running. They share the checks."""
 
     def refresh(self) -> bool:
         """Update both lists, and return True if ``living`` has changed."""

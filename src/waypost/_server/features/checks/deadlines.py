@@ -27,23 +27,18 @@ from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, is_resolvable
 
+# A timer that is this late shows a stall of this process. Normal jitter is far lower.
 STALL_S: Final = 0.25
-"""How late a timer must fire to indicate a stall of this process. Normal jitter is far lower."""
+# In this time, an agent leaves a dead node and delivers the renewals that it was holding. An agent
+# that takes longer loses its session anyway.
 AGENT_FAILOVER_S: Final = 6.0
-"""The time in which an agent leaves a dead node and delivers the renewals that it was holding.
-
-An agent that takes longer loses its session anyway.
-"""
-_POLL_S: Final = RETRY_S / 20
-"""The shortest pause before an overdue check is examined again."""
+_POLL_S: Final = RETRY_S / 20  # The shortest pause before an overdue check is examined again.
+# Consul's output for an expired agent session.
 _AGENT_DEAD: Final = "Agent not live or unreachable"
-"""The output of an agent's session that has expired. The text is Consul's."""
 
+# The limit for a wait that begins again. Without it, a registry that restarts daily would never
+# finish a wait of several days.
 _RESTARTED_WAIT_MS_MAX: Final = 3_600_000
-"""The limit for a wait that begins again.
-
-Without it, a registry that restarts daily would never finish a wait of several days.
-"""
 
 
 class TtlChecks:

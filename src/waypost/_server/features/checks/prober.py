@@ -35,15 +35,13 @@ from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.health_checks")
 
+# The RPC that probes a check's target once. The request body is the check's key and definition.
 PROBE: Final = "probe"
-"""The RPC that probes a check's target once. The request body is the check's key and definition."""
+# The probes that a node runs at once for other members. That is a quarter of the limit for all peer
+# calls, so hanging targets cannot block lease renewals.
 SERVED_MAX: Final = 256
-"""The maximum number of probes that a node runs concurrently for other members.
-
-It is a quarter of the limit for all peer calls, so hanging targets cannot block lease renewals.
-"""
+# How long to wait for a member beyond the probe's timeout, which excludes name lookups.
 ROUND_TRIP_S: Final = 3.0
-"""How long to wait for a member beyond the probe's timeout, which excludes name lookups."""
 
 _decode_request = msgspec.msgpack.Decoder(tuple[tuple[str, str, str, str], Check]).decode
 _decode_result = msgspec.msgpack.Decoder(ProbeResult).decode
@@ -64,10 +62,10 @@ class PeerProbes:
         """``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
+        # The number of further probes that may start for other members. Each needs a socket.
         self._free = min(SERVED_MAX, files // 16)
-        """The number of further probes that may start for other members. Each needs a socket."""
+        # The running probes by check owner, which limits each tenant to its share.
         self._shares = SharedLimit(self._free)
-        """The running probes by check owner, which limits each tenant to its share."""
         self._channel: Channel
 
     def attach(self, peers: PeerChannels) -> None:

@@ -37,25 +37,18 @@ from waypost.model import NO_PORT, Instance, InstanceKey
 
 log = logging.getLogger("waypost.health_checks")
 
-DIAL_TIMEOUT_S: Final = 1.0
-"""The timeout for a test connection. A reachable host on the same network responds much faster."""
+DIAL_TIMEOUT_S: Final = 1.0  # A reachable host on the same network responds much faster.
+# Keeps the node from running out of file descriptors when many providers restart together. A single
+# tenant gets half.
 _DIALS_AT_ONCE_MAX: Final = 128
-"""The maximum number of concurrent test connections.
-
-The limit prevents the node from running out of file descriptors when many providers restart
-together. A single tenant gets half.
-"""
-TESTS_PER_S_MAX: Final = 100
-"""The maximum number of requested tests per second, which take a few percent of a core."""
+TESTS_PER_S_MAX: Final = 100  # This many requested tests take a few percent of a core.
+# The time between the starts of background tests, which then take less than 1% of a core.
 BACKGROUND_INTERVAL_S: Final = 0.1
-"""The time between the starts of background tests, which then take less than 1 % of a core."""
+# This many background tests take 100 s, and further addresses are skipped. Providers that start
+# together usually share their configuration, so a sample reveals a mistake.
 QUEUED_MAX: Final = 1_000
-"""The maximum number of queued background tests, which take 100 s. Further addresses are skipped.
-
-Providers that start together usually share their configuration, so a sample reveals a mistake.
-"""
+# For unfinished tests and unreported failures. Some providers never return.
 _RETAINED_MAX: Final = 2 * QUEUED_MAX
-"""The maximum number of unfinished tests and unreported failures. Some providers never return."""
 
 
 class _FailedTest(NamedTuple):
@@ -74,10 +67,10 @@ class Reachability:
         self._dialer = dialer
         self._slots = Slots(SharedLimit(_DIALS_AT_ONCE_MAX))
         self._second_ends_s = 0.0
+        # The tests that each account has requested. The count restarts at `_second_ends_s`.
         self._this_second = SharedLimit(TESTS_PER_S_MAX)
-        """The tests that each account has requested. The count restarts at ``_second_ends_s``."""
+        # The arguments of each instance's failed test, the least recently tested first.
         self._failed: dict[InstanceKey, _FailedTest] = {}
-        """The arguments of each instance's failed test, the least recently tested first."""
 
     async def test_instance(
         self, key: InstanceKey, host: str, port: int, seen_as: str, account: str
@@ -196,8 +189,8 @@ class BackgroundTests:
     def __init__(self, reachability: Reachability) -> None:
         self._reachability = reachability
         self._queue = deque[_Test]()
+        # The test of each instance's current address, if it is unfinished or has failed.
         self._latest: dict[InstanceKey, _Test] = {}
-        """The test of each instance's current address, if it is unfinished or has failed."""
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
 

@@ -40,11 +40,9 @@ from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.health_checks")
 
+# The delay before retrying a write that expires a TTL check or deregisters an instance. It gives
+# the first attempt time to commit.
 RETRY_S: Final = 1.0
-"""The delay before retrying a write that expires a TTL check or deregisters an instance.
-
-The delay gives the first attempt time to commit.
-"""
 
 
 class _WriteListener:

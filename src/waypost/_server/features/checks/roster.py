@@ -13,8 +13,7 @@ from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.features.checks.assignment import seed_of
 from waypost.model import InstanceKey, ServiceName
 
-_Subject = InstanceKey | NodeName
-"""What has checks: the (service, instance id) of an instance, or the name of a node."""
+_Subject = InstanceKey | NodeName  # An instance or a node that has checks.
 
 
 class RosterEntry:
@@ -47,52 +46,44 @@ class RosterEntry:
     def __init__(self, key: CheckKey, state: CheckState) -> None:
         self.key = key
         self.state = state
-        self.seed = seed_of(*key)
-        """The hash that determines which member runs the check."""
-        self.is_mine = False
-        """Whether this node runs the check."""
+        self.seed = seed_of(*key)  # The hash that determines which member runs the check.
+        self.is_mine = False  # Whether this node runs the check.
+        # The timer of the next probe, or of the expiry of a TTL check.
         self.timer: asyncio.TimerHandle | None = None
-        """The timer of the next probe, or of the expiry of a TTL check."""
 
         # Probes. All times in this class are on the event loop's clock.
+
+        # The running probes. A confirmation probe starts if the first one is slow.
         self.probes: set[asyncio.Task[None]] = set()
-        """The running probe tasks. A confirmation probe starts if the first one is slow."""
+        # Starts that confirmation probe.
         self.confirmation_timer: asyncio.TimerHandle | None = None
-        """The timer that starts that confirmation probe."""
-        self.began_s = 0.0
-        """The time at which the first running probe started."""
-        self.probing_member: NodeName = ""
-        """The member that runs the next probe (see ``prober``)."""
+        self.began_s = 0.0  # When the first running probe started.
+        self.probing_member: NodeName = ""  # The member that runs the next probe (see `prober`).
+        # The identity that owned the check when its latest probe was due, if any did.
         self.account = ""
-        """The identity that owned the check when its latest probe was due, if any did."""
-        self.is_waiting = False
-        """Whether the check is queued because too many probes are running."""
+        self.is_waiting = False  # Whether the check is queued because too many probes are running.
+        # Whether a probe became due while the previous one was pending, and must follow it.
         self.is_late = False
-        """Whether a probe became due while the previous one was pending, and must follow it."""
 
         # Results
-        self.is_slow = False
-        """Whether the latest probe timed out."""
+        self.is_slow = False  # Whether the latest probe timed out.
+        # The consecutive results that differ from the status. Worse results count negatively.
         self.streak = 0
-        """The consecutive results that differ from the status. Worse results count negatively."""
+        # The time until which failures of a new target are ignored, or 0 once that is over.
         self.grace_ends_s = 0.0
-        """The time until which failures of a new target are ignored, or 0 once that is over."""
-        self.is_proposing = False
-        """Whether a write for this check is waiting to be committed."""
+        self.is_proposing = False  # Whether a write for this check is waiting to be committed.
 
         # Alias checks
+
+        # The target service if this is an alias check that runs on this node, otherwise empty.
         self.alias_service: ServiceName = ""
-        """The target service if this is an alias check that runs on this node, otherwise empty."""
 
         # TTL checks
-        self.renewed_s = 0.0
-        """The time of the latest renewal."""
-        self.due_s = 0.0
-        """The time at which the check is next examined for expiry."""
+        self.renewed_s = 0.0  # The time of the latest renewal.
+        self.due_s = 0.0  # When the check is next examined for expiry.
 
         # Deregistration of an instance that stays critical (see ``deadlines``)
-        self.reap_from_s = 0.0
-        """The time before which ``deregister_after_ms`` has no effect."""
+        self.reap_from_s = 0.0  # Before this time, `deregister_after_ms` has no effect.
         self.reap_timer: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:
@@ -104,18 +95,17 @@ class RosterChanges(msgspec.Struct, frozen=True):
     """The checks that have changed since the last scan."""
 
     removed: list[RosterEntry]
-    redefined: list[RosterEntry]
-    """Checks that are new or have a new definition."""
+    redefined: list[RosterEntry]  # The checks that are new or have a new definition.
+    # Those whose status or output has changed, but not their definition.
     updated: list[RosterEntry]
-    """The checks whose status or output has changed, but whose definition has not."""
 
 
 class Roster:
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
         self._table: CheckTable | None = None
+        # The inner key is the check id.
         self._by_subject: dict[_Subject, dict[str, RosterEntry]] = {}
-        """The entries of each instance or node, by check id."""
 
     def scan(self, checks: CheckTable) -> RosterChanges:
         """Update the roster from the catalog's check table and return the changes."""

@@ -35,27 +35,17 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost.errors import Unavailable
 from waypost.model import Revision
 
-SCAN_S_MIN: Final = 0.002
-"""The minimum delay before scanning for changed checks. The delay batches changes into one scan."""
+SCAN_S_MIN: Final = 0.002  # The delay before a scan for changed checks, which batches the changes.
+# The pause between scans, as a multiple of the time that the last scan took. Scanning then uses at
+# most about 5% of the CPU time.
 SCAN_SHARE: Final = 20
-"""The pause between scans, as a multiple of the time that the last scan took.
-
-With this value, scanning uses at most about 5% of the CPU time.
-"""
+# The limit on concurrent probes. Each needs a socket, so few open files reduce it.
 SLOTS: Final = 2_048
-"""The maximum number of concurrent probes. Each needs a socket, so few open files reduce it."""
-SLOW_SLOTS: Final = 512
-"""The maximum number of concurrent probes of the checks that time out, which are less urgent."""
+SLOW_SLOTS: Final = 512  # The limit for the checks that time out, which are less urgent.
+# Prevents a burst of connections when many checks are newly assigned together.
 STARTS_PER_S: Final = 1_000
-"""The maximum number of newly assigned checks to start per second.
-
-The limit prevents a burst of connections when many checks are assigned together.
-"""
+# The RPC that forwards a TTL renewal to the node that runs the check. Its body is the check key.
 RENEW_TTL: Final = "renew a TTL check"
-"""The name of the RPC that forwards a TTL renewal to the node that runs the check.
-
-The request body is the check key.
-"""
 
 _decode_key = msgspec.msgpack.Decoder(tuple[str, str, str, str]).decode
 _encode = msgspec.msgpack.Encoder().encode
@@ -84,10 +74,10 @@ class CheckRunner:
         self._roster = Roster()
         self._scan_timer: asyncio.TimerHandle | None = None
         self._scan_duration_s = 0.0
+        # Whether the node had lost contact with the quorum at the latest tick.
         self._is_cut_off = False
-        """Whether the node had lost contact with the quorum at the latest tick."""
+        # The running probes, even those of removed checks, and the task of the alias checks.
         self._tasks: set[asyncio.Task[None]] = set()
-        """The running probes, even those of removed checks, and the task of the alias checks."""
 
         regular_slots, slow_slots = slots
         sockets_max = files // 8
@@ -106,8 +96,7 @@ class CheckRunner:
         self._ttls = TtlChecks(node, self._results)
         self._reaper = Reaper(node, self._results, self._members.is_any_missing)
 
-        self.mine = 0
-        """The number of checks that are assigned to this node."""
+        self.mine = 0  # The number of checks that are assigned to this node.
         self._renewals: Channel
 
     def attach(self, peers: PeerChannels) -> None:

@@ -25,41 +25,28 @@ from waypost._base.protocol.health_checks import (
     cut_output,
 )
 
+# The ratio of a check's interval to the delay before a confirmation probe. Regular probes start
+# earlier by this delay, so a short delay keeps the probe rate close to the configured rate.
 CONFIRMATION_SHARE: Final = 20
-"""The ratio of a check's interval to the delay before a confirmation probe.
-
-Regular probes start earlier by this delay, so a short delay keeps the probe rate close to the
-configured rate.
-"""
+# The longest delay before a failed probe is repeated, regardless of the check's interval.
 CONFIRMATION_S_MAX: Final = 1.0
-"""The maximum delay before a failed probe is repeated, regardless of the check's interval."""
+# The shortest delay between probes in a new target's grace period. It avoids flooding a target that
+# is still starting.
 SOON_S: Final = 0.25
-"""The minimum delay between probes during a new target's grace period.
 
-The delay avoids flooding a target that is still starting.
-"""
+# The bounds of a random factor on the time between probes, which keeps many checks from running at
+# the same time. The upper one is below 1, so that a probe still starts within the interval if its
+# timer fires slightly late.
 EARLIEST: Final = 0.94
-"""The lower bound of the random factor that is applied to the time between probes.
-
-This jitter prevents many checks from running at the same time.
-"""
 LATEST: Final = 0.99
-"""The upper bound of the random factor that is applied to the time between probes.
 
-The bound is below 1, so that a probe still starts within the interval if its timer fires slightly
-late.
-"""
+# How many times per interval a service's only instance is probed after it has failed. These
+# *rechecks* notice the service's recovery sooner than the regular probes would.
 _RECHECKS_PER_INTERVAL: Final = 5
-"""How many times per interval a service's only instance is probed after it has failed.
-
-These *rechecks* notice the service's recovery sooner than the regular probes would.
-"""
-_RECHECK_S_MIN: Final = 2.0
-"""The minimum time between rechecks, which bounds their load. It is HAProxy's default interval."""
-RECHECKS_LAST_MS: Final = 300_000
-"""How long rechecks continue. After a longer outage, one more interval matters little."""
+_RECHECK_S_MIN: Final = 2.0  # Bounds the load of rechecks. It is HAProxy's default interval.
+RECHECKS_LAST_MS: Final = 300_000  # After a longer outage, one more interval matters little.
+# The part of an output that quotes the target, and may differ in every response.
 _QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
-"""The part of an output that quotes the target, and may differ in every response."""
 
 
 def confirmation_delay_s(check: Check) -> float:

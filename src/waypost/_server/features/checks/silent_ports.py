@@ -31,11 +31,10 @@ from waypost._server.tenants import FairQueue, in_turns
 from waypost.errors import WaypostError
 from waypost.model import NO_PORT, Instance, InstanceKey, Silence, is_resolvable
 
+# The rate of tests. With their timeout of a second, they fit one tenant's share of connections.
 PORTS_PER_S: Final = 50
-"""The rate of tests. With their timeout of a second, they fit one tenant's share of connections."""
 
-_ROUND_S: Final = 1.0
-"""The time between two rounds of tests. It is also the timeout of a test."""
+_ROUND_S: Final = 1.0  # The time between two rounds of tests, and the timeout of a test.
 
 
 class SilentPorts:
@@ -44,10 +43,9 @@ class SilentPorts:
     def __init__(self, node: Node, reachability: Reachability) -> None:
         self._node = node
         self._reachability = reachability
+        # The sessions in their grace period, which ends soon. They are tested first.
         self._in_grace = FairQueue[TrackedSession]()
-        """The sessions in their grace period, which ends soon. They are tested first."""
-        self._others = FairQueue[TrackedSession]()
-        """The other silent sessions."""
+        self._others = FairQueue[TrackedSession]()  # The other silent sessions.
         self._task: asyncio.Task[None] | None = None
 
     def attach(self) -> None:
@@ -111,15 +109,13 @@ class _Port:
     """The tests of an instance during one silence."""
 
     key: InstanceKey
-    silence: Silence
-    """The silence as the catalog has it. The tests begin again if it changes."""
-    owner: str
-    """The identity that owns the instance, whose share of the connections a test uses."""
+    silence: Silence  # As the catalog has it. The tests begin again if it changes.
+    owner: str  # The identity that owns the instance, whose share of the connections a test uses.
+    # The host that registered the check, which determines the addresses that may be tested.
     origin: str
-    """The host that registered the check, which determines the addresses that may be tested."""
     evidence: PortEvidence
+    # The time of the latest test. The ports that have waited longest are tested first.
     tested_ns: int = 0
-    """The time of the latest test. The ports that have waited longest are tested first."""
 
 
 class ExpiredPorts:

@@ -54,12 +54,12 @@ from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 log = logging.getLogger("waypost.health_checks")
 
+# A starting program may need this long between opening its port and registering.
 START_MS: Final = 10_000
-"""The time that a starting program may need between opening its port and registering."""
+# How often the holds are reviewed, and failed writes are repeated. A new claim does not wait.
 ROUND_NS: Final = 500_000_000
-"""How often the holds are reviewed, and failed writes are repeated. A new claim does not wait."""
+# The output of a check whose last result came from a taker. It counts as a refusal.
 TAKER_LEFT: Final = "The other service has left this address. Waiting for the next probe."
-"""The output of a check whose last result came from a taker. It counts as a refusal."""
 
 _LOCALHOST: Final = "127.0.0.1"
 _OUTPUT: Final = (

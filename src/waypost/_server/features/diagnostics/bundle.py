@@ -21,6 +21,7 @@ from waypost._server.registry.auth.principals import require_request
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively
 
+# The text fields that are included, by the path of their struct.
 _PUBLIC: Final = {
     "settings": ("host", "apis", "without", "datacenter"),
     "settings.node": ("name", "address", "engine"),
@@ -31,9 +32,8 @@ _PUBLIC: Final = {
     "members": ("name", "address", "role"),
     "consensus": ("node", "kind", "other"),
 }
-"""The text fields that are included, by the path of their struct."""
+# The compiled dependencies, whose behavior differs most between versions.
 _LIBRARIES: Final = ("msgspec", "uvloop", "httptools", "cryptography", "grpc")
-"""The compiled dependencies, whose behavior differs most between versions."""
 
 
 async def node_bundle(registry: NodeRegistry, config: msgspec.Struct | None) -> dict[str, object]:

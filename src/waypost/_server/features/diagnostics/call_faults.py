@@ -26,15 +26,12 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.wakeups import wakeups
 from waypost.model import Instance, InstanceId, InstanceKey, ServiceName, is_pickable
 
-ROUND_S: Final = 5.0
-"""The time between two rounds of address tests, so that a repair shows soon."""
+ROUND_S: Final = 5.0  # Between two rounds of address tests, so that a repair shows soon.
+# This leaves most of the node's test connections for the port tests that detect crashed instances.
 _TESTS_PER_ROUND: Final = 25
-"""The number of tests in a round.
-
-It leaves most of the node's test connections for the port tests that detect crashed instances.
-"""
+# This many "not found" responses show a fault. A few are normal in a quiet service.
 _NOT_FOUND_MIN: Final = 20
-"""The number of "not found" responses that shows a fault. A few are normal in a quiet service."""
+
 _CHECK_ADDRESS: Final = (
     "Check that the service listens on its registered address and not only on 127.0.0.1, and that "
     "no firewall or NAT blocks that address."
@@ -56,10 +53,10 @@ class CallFaults:
         self._node = node
         self._reachability = reachability
         self._traffic = traffic
+        # The latest results of each node, including this one.
         self._by_node: dict[str, _Unreached] = {}
-        """The latest results of each node, including this one."""
+        # The instances that any node has recently failed to connect to.
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
-        """The instances that any node has recently failed to connect to, by service."""
         self._channel: Channel
         self._task: asyncio.Task[None]
 

@@ -29,17 +29,15 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
 from waypost.model import InstanceId, Record, Revision, ServiceName
 
-LOOP_CRASHES: Final = 3
-"""The number of crashes in a row that makes a loop. Two may still have one passing cause."""
+LOOP_CRASHES: Final = 3  # This many in a row make a loop. Two may still have one passing cause.
 
+# How long a crash is shown without a replacement. The service may no longer need the instance.
 LOST_MS: Final = 5 * 60_000
-"""How long a crash is shown without a replacement. The service may no longer need the instance."""
+# How long a crash counts toward a crash loop. That is longer than `LOST_MS`.
 _RETAINED_MS: Final = CRASH_GAP_MS
-"""How long a crash counts toward a crash loop. That is longer than ``LOST_MS``."""
-_LOSSES_MAX: Final = NAMES_MAX
-"""The number of crashes that are retained per service, which is as many as a message can name."""
+_LOSSES_MAX: Final = NAMES_MAX  # Per service. A message cannot name more crashes.
+# The services whose crashes are kept. No quota bounds removed instances.
 _SERVICES_MAX: Final = 1_000
-"""The number of services whose crashes are retained. No quota bounds removed instances."""
 
 
 def clock_text(time_ms: int) -> str:
@@ -178,21 +176,15 @@ class _Loss(NamedTuple):
 
     id: InstanceId
     host: str
-    label: str
-    """The instance and its machine, as the start of a sentence."""
+    label: str  # The instance and its machine, as the start of a sentence.
     why: str
     at_ms: int
-    time_ms: int
-    """The Unix time of the crash. ``at_ms`` is its cluster time."""
-    instances_left: int
-    """The number of instances that the service had without this one."""
-    is_replaced: bool
-    """Whether another instance has taken the place of this one."""
-    repeats: int
-    """The number of crashes in a row of this version on this host."""
+    time_ms: int  # The Unix time of the crash. `at_ms` is its cluster time.
+    instances_left: int  # The number of instances that the service had without this one.
+    is_replaced: bool  # Whether another instance has taken the place of this one.
+    repeats: int  # The crashes in a row of this version on this host.
     version: str
-    first_crash_ms: int
-    """The time of the first of the crashes that ``repeats`` counts."""
+    first_crash_ms: int  # The time of the first of the crashes that `repeats` counts.
 
 
 class _Arrivals:
@@ -202,8 +194,8 @@ class _Arrivals:
     """
 
     def __init__(self) -> None:
+        # The time and the encoded record of each registration.
         self._by_service: dict[ServiceName, list[tuple[int, Row]]] = {}
-        """The time and the encoded record of each registration."""
 
     def record(self, applied: Applied, catalog: Catalog) -> None:
         """Add the registrations in a log entry, and forget the services that it has emptied."""

@@ -31,8 +31,7 @@ from waypost._server.registry.consumers import Dependency, MtlsVerdict, SampledC
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 
-_Edge = tuple[str, str]
-"""A consumer, and a service that it depends on."""
+_Edge = tuple[str, str]  # A consumer, and a service that it depends on.
 
 
 class Graph(msgspec.Struct, frozen=True):

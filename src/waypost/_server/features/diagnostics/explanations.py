@@ -14,10 +14,9 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.problems import listed
 from waypost.model import Instance, ServiceName
 
+# The states that indicate a fault. Starting and draining are part of a normal deployment.
 FAILING: Final = frozenset(("warning", "critical", "suspect"))
-"""The states that indicate a fault. Starting and draining are part of a normal deployment."""
-OUTPUT_CHARS_MAX: Final = 300
-"""The length of a check's output in a list. The instance's own checks have the full text."""
+OUTPUT_CHARS_MAX: Final = 300  # In a list. The instance's own checks have the full output.
 _STATUS_TEXTS: Final = {
     CONNECT: "callers cannot connect",
     RESET: "connections break",

@@ -42,11 +42,9 @@ from waypost._server.runtime.chunking import cooperatively, list_cooperatively
 from waypost.errors import Invalid, TooOld
 from waypost.model import ChangeKind, InstanceId, Record, ServiceName, is_drained
 
-NOW_MS: Final = 1 << 53
-"""A sentinel timestamp that means "now", independent of any clock."""
+NOW_MS: Final = 1 << 53  # A timestamp that means "now", independent of any clock.
 
-RELEASES_MAX: Final = 100
-"""The maximum number of deployments, and of splits. More marks would hide a chart."""
+RELEASES_MAX: Final = 100  # For deployments, and for splits. More marks would hide a chart.
 
 
 async def changes_of(

@@ -31,15 +31,14 @@ from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid
 from waypost.model import ServiceName, validate_service
 
+# The missing services that a tenant can add on each node. It may have invented them.
 CALLED_PER_TENANT_MAX: Final = 10
-"""The number of missing services that a tenant can add on each node. It may have invented them."""
+# How long a service must be watched or looked up. A consumer may start before its provider.
 WANTED_S: Final = 3.0
-"""How long a service must be watched or looked up. A consumer may start before its provider."""
+# How long a peer's names last unless it repeats them, which allows for a busy peer.
 _RELAYED_S: Final = 5.0
-"""How long a peer's names last unless it repeats them, which allows for a busy peer."""
 
-_Call = tuple[ServiceName, str]
-"""A missing service, and the account of a client that calls it."""
+_Call = tuple[ServiceName, str]  # A missing service, and the account of a client that calls it.
 _decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[_Call]]).decode
 
 
@@ -50,14 +49,13 @@ class MissingServices:
         self._node = node
         self._view = view
         self._traffic = traffic
+        # The time since which each watched service has had no instance.
         self._watched_s: dict[ServiceName, float] = {}
-        """The time since which each watched service has had no instance."""
-        self._own: list[_Call] = []
-        """The calls of this node's clients at the latest update."""
+        self._own: list[_Call] = []  # The calls of this node's clients at the latest update.
+        # The calls that each peer has sent and the time of their arrival, by node name.
         self._relayed: dict[str, tuple[list[_Call], float]] = {}
-        """The calls that each peer has sent and the time of their arrival, by node name."""
+        # The missing services that clients call, each with the account of one client.
         self._called: dict[ServiceName, str] = {}
-        """The missing services that clients call, each with the account of one client."""
         self._channel: Channel
 
     def attach(self) -> None:

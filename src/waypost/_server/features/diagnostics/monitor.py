@@ -27,29 +27,25 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName
 
+# How long elections, evictions and slow syncs are counted. That is long enough for an alert to
+# reach an operator before the problem disappears.
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
-"""How long elections, evictions and slow syncs are counted.
-
-The window is long enough for an alert to reach an operator before the problem disappears.
-"""
-ELECTIONS_MAX: Final = 5
-"""The tolerated number of leader changes per window. It allows a rolling restart of five nodes."""
+ELECTIONS_MAX: Final = 5  # Leader changes per window. This allows a rolling restart of five nodes.
+# The tolerated evictions per window in a small registry, where crashes are rare.
 EXPIRED_MIN: Final = 20
-"""The tolerated number of evictions per window in a small registry, where crashes are rare."""
+# A larger registry tolerates the eviction of one in this many instances per window.
 EXPIRED_SHARE: Final = 10
-"""A larger registry tolerates the eviction of one in this many instances per window."""
+# A disk is slow above this median sync time, which is a third of the election timeout.
 SLOW_SYNC_S: Final = 0.05
-"""The median sync time above which a disk is slow. This is a third of the election timeout."""
-SYNCS_MIN: Final = 5
-"""The number of syncs that is needed to rate a disk, so that a few outliers have no effect."""
+SYNCS_MIN: Final = 5  # Needed to rate a disk, so that a few outliers have no effect.
+# The share of the open-file limit that may be in use. The rest leaves time to raise the limit.
 FILES_SHARE: Final = 0.7
-"""The share of the open-file limit that may be in use. The rest leaves time to raise the limit."""
+# Checking this many descriptors estimates the share in use to about one percent.
 _FILE_SAMPLES: Final = 100
-"""The number of descriptors to check, which estimates the share in use to about one percent."""
+# The interval between samples of a counter, which bounds the number of samples in the window.
 _SAMPLE_NS: Final = 1_000_000_000
-"""The interval between samples of a counter, which bounds the number of samples in the window."""
+# The interval between reviews of the calls, agents and rollouts. Every alert takes longer.
 _SURVEY_NS: Final = 1_000_000_000
-"""The interval between reviews of the calls, agents and rollouts. Every alert takes longer."""
 
 
 class _Sample(NamedTuple):
@@ -62,8 +58,8 @@ class RecentIncrease:
 
     def __init__(self, read: Callable[[], int]) -> None:
         self._read = read
+        # The counter's value in the newest sample that has left the window.
         self._before_window = 0
-        """The counter's value in the newest sample that has left the window."""
         self._samples: deque[_Sample] = deque()
 
     def update(self, now_ns: int) -> int:
@@ -108,8 +104,7 @@ class Monitor:
         )
         self._rollouts = rollouts
 
-        self._survey_at_ns = 0
-        """The earliest time for the next survey."""
+        self._survey_at_ns = 0  # The earliest time for the next survey.
         self._is_surveying = False
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.evicted_count)

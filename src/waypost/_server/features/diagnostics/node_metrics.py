@@ -20,12 +20,9 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.fd_limits import Files
 
+# Above this many services, healthy ones get no metrics, to bound label cardinality. Unhealthy ones
+# always do. Alerts depend on them, so one tenant's services must not displace them.
 SERVICES_MAX: Final = 500
-"""The number of services above which healthy ones get no metrics, to bound label cardinality.
-
-Unhealthy services always get metrics. Alerts depend on them, so one tenant's services must not
-displace them.
-"""
 
 
 def metrics_of(registry: NodeRegistry) -> list[Metric]:

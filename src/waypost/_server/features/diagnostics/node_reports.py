@@ -22,20 +22,16 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.peers import Channel
 from waypost.errors import WaypostError
 
-REPORT: Final = "node report"
-"""The name of the peer call that returns a ``NodeReport``."""
-WAIT_S: Final = 0.3
-"""The timeout for a peer's report. The value is well below the console's 1 s refresh interval."""
+REPORT: Final = "node report"  # The peer call that returns a `NodeReport`.
+WAIT_S: Final = 0.3  # For a peer's report. This is well below the console's 1 s refresh interval.
 _PROBLEMS_WAIT_S: Final = 0.6  # A late report is a warning, so a busy peer gets more time.
 Topic = Literal["state", "details", "consensus", "dependencies", "calls"]
+# The age of the disk syncs that are rated. It matches the window of the `SlowDisk` problem.
 _SYNCS_WITHIN_S: Final = 900
-"""The age of the disk syncs that are rated. It matches the window of the ``SlowDisk`` problem."""
 
+# A member is reported as "away" after this time without contact. It spans many heartbeat intervals,
+# so a single late heartbeat has no effect.
 _SILENT_MS: Final = 1_000
-"""The time without contact after which a member is reported as "away".
-
-The value spans many heartbeat intervals, so a single late heartbeat has no effect.
-"""
 
 
 class NodeDetails(msgspec.Struct, frozen=True):
@@ -59,19 +55,17 @@ class NodeReport(msgspec.Struct, omit_defaults=True):
     name: str
     role: str
     unready_reason: str
-    round: int
-    """The election round, which Raft calls the term."""
-    on_disk: int
-    """The index of the last log entry that the node has stored durably."""
+    round: int  # The election round, which Raft calls the term.
+    on_disk: int  # The index of the last log entry that the node has stored durably.
     committed: int
+    # The node's monotonic clock at the time of the report. The events use the same clock.
     clock_ms: float
-    """The node's monotonic clock at the time of the report. The events use the same clock."""
     events: list[ConsensusEvent] = []
     dependencies: list[Dependency] = []
     calls: list[SampledCall] = []
     details: NodeDetails | None = None
+    # The problems that a reader may see. They replace the details if a request names a reader.
     problems: list[NodeProblem] | None = None
-    """The problems that a reader may see. They replace the details if a request names a reader."""
 
 
 class NodeReports:

@@ -52,12 +52,13 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import Shows, listed
 from waypost.model import ServiceName, namespace_of
 
+# Takes an application, a machine and a program. Returns True if a replica has lost a mount.
 HasLostPaths = Callable[[str, str, str], bool]
-"""Takes an application, a machine and a program. Returns True if a replica has lost a mount."""
+# The placement of a program on a machine where it should not run.
 _NOWHERE: Final = Placement(version="", folder="", replicas=0, build="", deploy=0)
-"""The placement of a program on a machine where it should not run."""
+# The table of declarations for each kind of program.
 _TABLES: Final[dict[str, EntryKind]] = {"service": "services", "worker": "workers", "job": "jobs"}
-"""The table of declarations for each kind of program."""
+# The state of a placement whose worst replica has each state, the worst first.
 _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
     "critical": "unhealthy",
     "warning": "unhealthy",
@@ -66,7 +67,6 @@ _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
     "passing": "healthy",
     "running": "running",
 }
-"""The state of a placement whose worst replica has each state, the worst first."""
 
 _MESSAGES: Final = {
     "ReplicaMissing": (
@@ -86,8 +86,8 @@ class _Difference(NamedTuple):
 
     missing: int
     unrecorded: int
+    # Whether a deploy is in progress and replicas of another version still run.
     is_being_replaced: bool
-    """Whether a deploy is in progress and replicas of another version still run."""
 
 
 class _Comparison:
@@ -336,8 +336,7 @@ class _Placed(NamedTuple):
     application: str
     service: ServiceName
     health: PlacementHealth
-    is_overdue: bool
-    """Whether a replica has been missing for longer than a restart takes."""
+    is_overdue: bool  # Whether a replica has been missing for longer than a restart takes.
 
 
 class _SilentMachines:
@@ -353,8 +352,7 @@ class _SilentMachines:
         ``is_only_reduced`` tells whether a program is degraded, but only lacks its replicas on the
         given machines.
         """
-        self.machines = _silent_machines(placements)
-        """The placements on each silent machine."""
+        self.machines = _silent_machines(placements)  # The placements on each silent machine.
 
         silent = set(self.machines)
         faulty_elsewhere = {
@@ -363,13 +361,13 @@ class _SilentMachines:
             if placed.health.machine not in silent
             and placed.health.state not in ("healthy", "running")
         }
+        # The services and workers whose warnings the silent machines explain.
         self.degraded = {
             placed.service
             for lost in self.machines.values()
             for placed in lost
             if placed.service not in faulty_elsewhere and is_only_reduced(placed, silent)
         }
-        """The services and workers whose warnings the silent machines explain."""
 
     def merged_into(self, problems: Iterable[NodeProblem]) -> list[NodeProblem]:
         """Add a problem for each silent machine, or extend the one about the machine's node."""
@@ -464,8 +462,8 @@ class PlacementStates:
         self._services = services
         self._programs = programs
         self._silent = _SilentMachines()
+        # The faults of each application at the latest update.
         self._faults: dict[str, dict[_Fault, _Duration]] = {}
-        """The faults of each application at the latest update."""
         self._latest_problems: list[NodeProblem] = []
 
     def attach(self) -> None:

@@ -31,32 +31,28 @@ from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooper
 from waypost._server.runtime.problems import NAMES_MAX, Shows, listed
 from waypost.model import Revision, ServiceName
 
+# How long a replica must run, after a failure, until it counts toward the worker's minimum.
+# Otherwise, each restart of a crashing worker would end its problem, and each crash begin a new
+# one.
 STEADY_MS: Final = 10_000
-"""How long a replica must run, after a failure, until it counts toward the worker's minimum.
-
-Otherwise, each restart of a crashing worker would end its problem, and each crash begin a new one.
-"""
+# How long a replica must run after a crash loop to count as up. Most programs load faster.
 _RECOVERED_MS: Final = 60_000
-"""How long a replica must run after a crash loop to count as up. Most programs load faster."""
+# How long it is a problem that a stopping worker had to be killed. It lets an alert fire.
 _KILL_SHOWN_MS: Final = 10 * 60_000
-"""How long it is a problem that a stopping worker had to be killed. It lets an alert fire."""
+
 _LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
 
+# How long a worker may lack replicas, or a job be out of contact, before that is a problem. It
+# allows for a restart. Together with the lease, a dead machine is still reported within 30 s.
 GRACE_NS: Final = 15_000_000_000
-"""How long a worker may lack replicas, or a job be out of contact, before that is a problem.
-
-It allows for a restart. Together with the lease, a dead machine is still reported within 30 s.
-"""
-_LISTED_MAX: Final = 5
-"""The number of running processes that a list of all programs shows for each."""
+_LISTED_MAX: Final = 5  # The running processes that a list of all programs shows for each.
 
 
 class _Verdict(NamedTuple):
     """The state of a program."""
 
     state: ProgramState
-    why: str = ""
-    """An explanation with advice, if the state is a problem."""
+    why: str = ""  # An explanation with advice, if the state is a problem.
 
 
 def _failure_of(ended: Run) -> str:
@@ -159,10 +155,10 @@ def _named(noun: str, run: Run) -> str:
 class _ProblemTemplate(NamedTuple):
     kind: str
     severity: Severity
-    message: str
-    """A sentence in which ``{0}`` is the name of a program, or a list of names."""
+    message: str  # A sentence in which {0} is the name of a program, or a list of names.
 
 
+# The states that are problems.
 _PROBLEMS: Final[dict[ProgramState, _ProblemTemplate]] = {
     "down": _ProblemTemplate("WorkerDown", "error", "No replica of the worker {0} stays running."),
     "failed": _ProblemTemplate("JobFailed", "error", "The latest run of the job {0} has failed."),
@@ -171,7 +167,6 @@ _PROBLEMS: Final[dict[ProgramState, _ProblemTemplate]] = {
         "WorkerDegraded", "warning", "The worker {0} has missing or failing replicas."
     ),
 }
-"""The states that are problems."""
 
 
 class _GraceTimers:
@@ -201,8 +196,8 @@ class ProgramStates:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._grace = _GraceTimers(node)
+        # The programs whose state was a problem when `judge` last saw them.
         self._faulty: dict[ServiceName, ProgramHealth] = {}
-        """The programs whose state was a problem when ``judge`` last saw them."""
 
     def attach(self) -> None:
         self._node.observers.on_applied.append(self._judge_changed)

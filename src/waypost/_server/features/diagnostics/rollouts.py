@@ -21,8 +21,8 @@ from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost._server.runtime.problems import Shows, per_service
 from waypost.model import ServiceName
 
+# A rollback is reported for at least this long, so that its alert reaches a person.
 RECENT_MS: Final = 900_000
-"""How long a rollback is reported at least, so that its alert reaches a person."""
 
 _STATES: Final[tuple[RolloutState, ...]] = get_args(RolloutState)
 _MESSAGES: Final = {
@@ -84,8 +84,8 @@ class RolloutSurvey:
     def __init__(self, node: Node, controller: RolloutController) -> None:
         self._node = node
         self._controller = controller
+        # The result of `_problems_of` for each service that has a problem.
         self._problems: dict[ServiceName, dict[str, str]] = {}
-        """The result of ``_problems_of`` for each service that has a problem."""
 
     def update(self) -> Steps[None]:
         by_service = dict[ServiceName, dict[str, str]]()

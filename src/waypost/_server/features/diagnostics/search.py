@@ -27,11 +27,9 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost.errors import Invalid
 
-MATCHES_MAX: Final = 1_000
-"""The maximum number of matches of each kind in a response."""
+MATCHES_MAX: Final = 1_000  # Of each kind in a response.
 _TEXT_CHARS_MAX: Final = 1_024
-_ROWS_PER_STEP: Final = 128
-"""Few enough that a step stays short even if every row has the largest possible size."""
+_ROWS_PER_STEP: Final = 128  # A step then stays short even if every row has the largest size.
 
 
 class _Searched(msgspec.Struct, array_like=True, gc=False):
@@ -52,8 +50,8 @@ class _SearchedRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 _decode_rows: Final = msgspec.msgpack.Decoder(list[_SearchedRecord]).decode
+# The start of a MessagePack array, which its length follows in two bytes.
 _ARRAY_16: Final = b"\xdc"
-"""The start of a MessagePack array, which its length follows in two bytes."""
 
 
 class _Matches[T]:

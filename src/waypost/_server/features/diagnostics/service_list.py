@@ -101,6 +101,7 @@ def _highest(figure: str) -> Callable[[ServiceHealth], float]:
     return key
 
 
+# The sort key of each order. A service without reports comes last when sorting by a figure.
 ORDERS: Final[dict[str, Callable[[ServiceHealth], Any]]] = {
     "health": _least_healthy,
     "name": lambda service: service.service,
@@ -108,7 +109,6 @@ ORDERS: Final[dict[str, Callable[[ServiceHealth], Any]]] = {
     "errors": _highest("error_rate"),
     "p99": _highest("p99_ms"),
 }
-"""The sort key of each order. A service without reports comes last when sorting by a figure."""
 
 
 class _Match(NamedTuple):
@@ -124,14 +124,12 @@ _UNTESTED: Final = _Match(revision=None, matches=False)
 class ServiceRow(msgspec.Struct, frozen=True, gc=False):
     """What the lists need to count and sort a service."""
 
+    # Lacks the traffic figures, which are computed only for the shown services.
     health: ServiceHealth
-    """The state without the traffic figures, which are computed only for the shown services."""
     has_reports: bool
     has_bad_calls: bool
-    rank: Any
-    """The sort key of the order by health."""
-    basis: object | None
-    """The result of ``ServiceList._basis_of`` for which the row is valid."""
+    rank: Any  # The sort key of the order by health.
+    basis: object | None  # The result of `ServiceList._basis_of` for which the row is valid.
 
 
 class ServiceList:
@@ -151,12 +149,12 @@ class ServiceList:
         self._problems = problems
 
         self._query: Query | None = None
+        # The result of `_query` by service. The web console repeats its query every second.
         self._matches: dict[str, _Match] = {}
-        """The result of ``_query`` by service. The web console repeats its query every second."""
 
         self._rank_of = _causes_first(problems.depth_of)
+        # The latest row of each usable service that has not changed since it was listed.
         self._rows: dict[str, ServiceRow] = {}
-        """The latest row of each usable service that has not changed since it was listed."""
 
     def attach(self) -> None:
         # Drop a service's entry when its last instance is removed.

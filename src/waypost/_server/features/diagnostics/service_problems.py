@@ -25,26 +25,21 @@ from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName, is_pickable
 
-_STEPS_PER_TICK: Final = 5_000
-"""The budget of one tick, which takes about 10 ms."""
-_STEPS_PER_BATCH: Final = 250
-"""The steps between two yields to the scheduler, which has a cost of its own."""
-_STEPS_PER_SERVICE: Final = 10
-"""The fixed cost of judging a service, in addition to one step for each of its instances."""
+_STEPS_PER_TICK: Final = 5_000  # They take about 10 ms.
+_STEPS_PER_BATCH: Final = 250  # Between two yields to the scheduler, which has a cost of its own.
+_STEPS_PER_SERVICE: Final = 10  # In addition to one step for each of its instances.
+# Without a pause between two scans, busy services would cost 3% of the CPU time.
 _SCAN_PAUSE_TICKS: Final = 3
-"""The ticks between two scans. Without a pause, busy services would cost 3 % of the CPU time."""
+# This many steps prolong the rest by one tick, which limits scans to about 1% of the CPU time.
 _STEPS_PER_REST_TICK: Final = 500
-"""The steps that prolong the rest by one tick, which limits scans to about 1 % of the CPU time."""
-_REST_TICKS_MAX: Final = 20
-"""The longest rest, which is five seconds. A busy service's problem can be that much later."""
+_REST_TICKS_MAX: Final = 20  # Five seconds. A busy service's problem can be that much later.
 _AT_ONCE_MAX: Final = 16  # With more instances, a judgment would delay the write that causes it.
 
 
 class _ProblemTemplate(NamedTuple):
     kind: str
     severity: Severity
-    message: str
-    """The text, in which ``{0}`` is the service, and ``{1}`` its name in a command."""
+    message: str  # In this text, {0} is the service, and {1} its name in a command.
 
 
 _PROBLEMS: Final[dict[Reason, _ProblemTemplate]] = {
@@ -102,22 +97,20 @@ _PROBLEMS: Final[dict[Reason, _ProblemTemplate]] = {
     ),
     "impaired": _ProblemTemplate("ServiceDegraded", "warning", "The state of {0} is degraded."),
 }
-"""The problem for each reason why a service is unhealthy."""
+# The problem for a deployed service, which systemd restarts, and which only a deploy retires.
 _CRASHED_AND_DEPLOYED: Final = _ProblemTemplate(
     "ServiceDown",
     "error",
     "There is no instance of {0}, because the last one has crashed or expired. Run "
     "'waypost logs {1}' to see why.",
 )
-"""The problem for a deployed service, which systemd restarts, and which only a deploy retires."""
+# The sentence about a service's most frequent error, for the errors that have their own text.
 _CALL_ERRORS: Final = {
     "": "",
     CONNECT: " The callers cannot connect.",
     NO_INSTANCE: " The callers find no instance.",
 }
-"""The sentence about a service's most frequent error, for the errors that have their own text."""
-_DEPTH_MAX: Final = 8
-"""The longest chain of dependencies that is ordered. The limit also ends a cycle."""
+_DEPTH_MAX: Final = 8  # The longest chain of dependencies that is ordered. It also ends a cycle.
 
 
 class ServiceProblems:
@@ -126,10 +119,10 @@ class ServiceProblems:
     def __init__(self, node: Node, traffic: Traffic) -> None:
         self._node = node
         self._traffic = traffic
+        # The judgment of each unhealthy service. `ServiceScan` maintains it.
         self.judgments: dict[ServiceName, Judgment] = {}
-        """The judgment of each unhealthy service. ``ServiceScan`` maintains it."""
+        # The dependencies of each unhealthy service that has any.
         self.dependencies: dict[ServiceName, list[ServiceName]] = {}
-        """The dependencies of each unhealthy service that has any."""
         self._depths: dict[ServiceName, int] = {}
 
     def attach(self) -> None:
@@ -307,18 +300,14 @@ class ServiceScan:
         self._node = node
         self._states = states
         self._problems = problems
+        # The services that still have to be judged.
         self._queued = set(node.catalog.services.by_name)
-        """The services that still have to be judged."""
-        self._due = set[ServiceName]()
-        """The services that are left for the scan in progress."""
+        self._due = set[ServiceName]()  # The services that are left for the scan in progress.
         self._resting = set[ServiceName]()
         self._rested_ticks = 0
-        self._spent_steps = 0
-        """The cost of judging the resting services."""
-        self._pause_ticks = 0
-        """The ticks until the next scan begins, or 0 during a scan."""
-        self._steps = self._scan_forever()
-        """The scan in progress. Taking one item from this generator performs one step."""
+        self._spent_steps = 0  # The cost of judging the resting services.
+        self._pause_ticks = 0  # The ticks until the next scan begins, or 0 during a scan.
+        self._steps = self._scan_forever()  # Taking one item performs one step of the scan.
 
     def attach(self) -> None:
         self._node.observers.on_services_changed.append(self._on_changed)

@@ -55,8 +55,7 @@ from waypost.model import (
     is_resolvable,
 )
 
-NAMED_MAX: Final = 3
-"""The number of instances that an explanation names, which keeps it on a few lines."""
+NAMED_MAX: Final = 3  # An explanation names this many instances, which keeps it on a few lines.
 
 Reason = Literal[
     # The service has no instance, and is down because:
@@ -81,18 +80,16 @@ class InstanceSummary(msgspec.Struct, gc=False):
     """The part of a service's state that changes only with the catalog."""
 
     health: ServiceHealth
+    # The revisions of the service and of its checks for which these values are valid.
     revisions: tuple[Revision | None, Revision]
-    """The revisions of the service and of its checks for which these values are valid."""
+    # A sentence for each of the first few instances that are critical or suspect.
     failed: dict[InstanceId, str] = {}
-    """A sentence for each of the first few instances that are critical or suspect."""
-    is_checked: bool = False
-    """True if a pickable instance has a health check of its own."""
+    is_checked: bool = False  # True if a pickable instance has a health check of its own.
+    # True if an instance is resolvable but not pickable, because it is suspect.
     has_suspects: bool = False
-    """True if an instance is resolvable but not pickable, because it is suspect."""
-    needs_suspects: bool = False
-    """True if the heard instances cannot replace the suspect ones."""
+    needs_suspects: bool = False  # True if the heard instances cannot replace the suspect ones.
+    # True if an instance is suspect, or is critical without being drained or in maintenance.
     has_failures: bool = False
-    """True if an instance is suspect, or is critical without being drained or in maintenance."""
 
 
 def _failure_note(record: Record) -> str:
@@ -159,10 +156,8 @@ class Judgment(NamedTuple):
 
     health: ServiceHealth
     reason: Reason | None
-    details: str
-    """Sentences that name the faulty instances, and explain the failing calls."""
-    blocked: str = ""
-    """The machines whose callers get no response. Only operators may see them."""
+    details: str  # Sentences that name the faulty instances, and explain the failing calls.
+    blocked: str = ""  # The machines whose callers get no response. Only operators may see them.
 
 
 class _Verdict(NamedTuple):
@@ -171,12 +166,9 @@ class _Verdict(NamedTuple):
     state: ServiceState
     reason: Reason | None
     cause: Cause | None
-    notes: dict[InstanceId, str]
-    """A sentence for each faulty instance."""
-    advice: str = ""
-    """Sentences about a fault of the whole service."""
-    blocked: str = ""
-    """The machines whose callers get no response."""
+    notes: dict[InstanceId, str]  # A sentence for each faulty instance.
+    advice: str = ""  # Sentences about a fault of the whole service.
+    blocked: str = ""  # The machines whose callers get no response.
 
 
 class ServiceStates:
@@ -191,12 +183,9 @@ class ServiceStates:
         self._faults = faults
         self.losses = Losses(node)
         self._summaries: dict[ServiceName, InstanceSummary] = {}
+        # The services that have lost a resolvable instance in a crash. A service is removed once a
+        # summary finds another resolvable instance, or when it has no instances left.
         self._evicted_from: set[ServiceName] = set()
-        """The services that have lost a resolvable instance in a crash.
-
-        A service is removed once a summary finds another resolvable instance, or when it has no
-        instances left.
-        """
 
     def attach(self) -> None:
         self.losses.attach()

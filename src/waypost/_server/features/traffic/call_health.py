@@ -37,23 +37,17 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
+# Younger calls always count. This covers two reports of each calling process.
 _LATEST_S: Final = 2 * REPORT_S
-"""The age below which calls always count. It covers two reports of each calling process."""
-_PERIODS_MAX: Final = 8
-"""The number of periods that are retained. Even at one call in each, they can show a fault."""
+_PERIODS_MAX: Final = 8  # Even at one call in each, this many retained periods can show a fault.
+# A large enough sample (20). `level_of` says "failing" if a quarter of the calls fail, and these
+# are at least five.
 _CALLS_MIN: Final = SAMPLE_MIN / FAILING_SHARE
-"""The number of calls (20) that is a large enough sample.
-
-``level_of`` says "failing" if a quarter of the calls fail, and these are at least five.
-"""
-VALID_MIN_S: Final = 20.0
-"""How long a judgment lasts at least, which is more than the longest interval between reports."""
-VALID_MAX_S: Final = 120.0
-"""How long a judgment lasts at most, so that a consumer that has stopped is soon ignored."""
-FORGET_S: Final = 600.0
-"""How long the calls of an idle identity are retained, so that rare failures can add up."""
+VALID_MIN_S: Final = 20.0  # A judgment outlasts the longest interval between reports.
+VALID_MAX_S: Final = 120.0  # A consumer that has stopped is soon ignored.
+FORGET_S: Final = 600.0  # An idle identity's calls are kept, so that rare failures can add up.
+# Takes the place of an identity if only the providers report the failures.
 PROVIDERS: Final = "its providers"
-"""The name that takes the place of an identity if only the providers report the failures."""
 
 
 class _Period(NamedTuple):
@@ -72,10 +66,8 @@ class _Caller:
     def __init__(self) -> None:
         self.periods: list[_Period] = []
         self.is_failing = False
-        self.until_s = 0.0
-        """When the next report is overdue. From then on, ``is_failing`` is ignored."""
-        self.unrouted_s = -inf
-        """The time of the latest call that found no instance."""
+        self.until_s = 0.0  # The next report is then overdue, and `is_failing` is ignored.
+        self.unrouted_s = -inf  # The time of the latest call that found no instance.
 
     def add(self, counts: CallCounts, now_s: float) -> None:
         periods = self.periods
@@ -116,13 +108,13 @@ class _Caller:
 
 class CallHealth:
     def __init__(self) -> None:
+        # The failing services as of the latest `judge`, each with an identity that says so.
         self.failing: dict[ServiceName, str] = {}
-        """The failing services as of the latest ``judge``, each with an identity that says so."""
+        # The services in which recent calls found no instance, each with the calling identity.
         self.unrouted: list[tuple[ServiceName, str]] = []
-        """The services in which recent calls found no instance, each with the calling identity."""
         self._callers: dict[ServiceName, dict[str, _Caller]] = {}
+        # The services that have existed at some time since their first reported call.
         self._known: set[ServiceName] = set()
-        """The services that have existed at some time since their first reported call."""
         self._limit = SharedLimit(ROWS_MAX)
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:

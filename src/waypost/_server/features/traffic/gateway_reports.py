@@ -29,17 +29,14 @@ from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost.errors import Denied, Invalid
 from waypost.model import InstanceId, Record, Revision, ServiceName
 
+# How long an instance is found after it has left. Gateways give up on a request after a minute.
 LEFT_MS: Final = 120_000
-"""How long an instance is found after it has left. Gateways give up on a request after a minute."""
-INDEX_MS: Final = 60_000
-"""The age at which an index is dropped, which frees those that no reporter needs any more."""
-_HOLDERS_MAX: Final = 8
-"""The number of instances that are remembered for one address, which keeps a lookup cheap."""
+INDEX_MS: Final = 60_000  # An index is dropped at this age, in case no reporter needs it any more.
+_HOLDERS_MAX: Final = 8  # The instances remembered per address. Few keep a lookup cheap.
 
 _Address = tuple[str, int]
 
-_CLIENT_LEFT: Final = 499
-"""The status that nginx and Traefik log if the client has closed its connection."""
+_CLIENT_LEFT: Final = 499  # nginx and Traefik log this status if the client closes its connection.
 
 
 class _Holder(msgspec.Struct, gc=False):
@@ -49,8 +46,8 @@ class _Holder(msgspec.Struct, gc=False):
     version: str
     revision: Revision
     is_suspect: bool
+    # When the instance was removed or changed again, or None if this is its current state.
     left_ms: int | None = None
-    """When the instance was removed or changed again, or None if this is its current state."""
 
 
 class ServiceAddresses:
@@ -61,17 +58,15 @@ class ServiceAddresses:
 
     def __init__(self, catalog: Catalog, service: ServiceName, now_ms: int) -> None:
         self.catalog = catalog
+        # The index has the changes up to this revision, once `building` is exhausted.
         self.revision = catalog.history.revision
-        """The revision up to which the index has the changes, once ``building`` is exhausted."""
         self.built_ms = now_ms
-        self.now_ms = now_ms
-        """The cluster time of the latest lookup."""
-        self._by_id: dict[InstanceId, _Holder] = {}
-        """The latest state of each instance."""
+        self.now_ms = now_ms  # The cluster time of the latest lookup.
+        self._by_id: dict[InstanceId, _Holder] = {}  # The latest state of each instance.
+        # The holders of each address, by id and version, in the order in which they were added.
         self._by_address: dict[_Address, dict[tuple[InstanceId, str], _Holder]] = {}
-        """The holders of each address, by id and version, in the order in which they were added."""
+        # The steps that fill the index. All lookups that wait for it share them.
         self.building = _build(self, service)
-        """The steps that fill the index. All lookups that wait for it share them."""
 
     def __len__(self) -> int:
         return len(self._by_address)
@@ -130,8 +125,7 @@ class AddressIndexes:
     def __init__(self, catalog: Callable[[], Catalog], cluster_ms: Callable[[], int]) -> None:
         self._catalog = catalog
         self._cluster_ms = cluster_ms
-        self._indexes: dict[ServiceName, ServiceAddresses] = {}
-        """The indexes, oldest first."""
+        self._indexes: dict[ServiceName, ServiceAddresses] = {}  # Oldest first.
 
     def of(self, service: ServiceName) -> Steps[ServiceAddresses]:
         """Return the up-to-date index of a service. The caller must check the client's grants."""

@@ -37,16 +37,13 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
+# From this latency on, an attempt was reported as overdue before it ended.
 _OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 1_000_000_000)
-"""The latency from which an attempt was reported as overdue before it ended."""
-_HISTORIES_MAX: Final = 2 * ROWS_MAX
-"""The number of instance histories in total. An instance has one for each of the two sides."""
+_HISTORIES_MAX: Final = 2 * ROWS_MAX  # In total. An instance has one for each of the two sides.
+# Searching for old reports at most this often saves CPU time.
 _EXPIRY_INTERVAL_S: Final = 2 * REPORT_S
-"""The minimum time between two searches for old reports, which saves CPU time."""
-_CALLERS_MAX: Final = 100
-"""The number of callers that are retained for a service. Any client can invent their names."""
-_RECENT_S: Final = 60
-"""The age up to which ``recent`` returns attempts."""
+_CALLERS_MAX: Final = 100  # Per service. Any client can invent their names.
+_RECENT_S: Final = 60  # The age up to which `recent` returns attempts.
 
 
 def _without_resets(counts: Counts) -> Counts:
@@ -80,14 +77,13 @@ class _Service(msgspec.Struct, gc=False):
 
     by_providers: ServiceAttempts
     by_callers: ServiceAttempts
+    # The time of the latest report of each consumer name and identity.
     callers: dict[tuple[str, str], float] = {}
-    """The time of the latest report of each consumer name and identity."""
+    # The time of the latest report from a reporter that sees calls, and not only connections.
     called_s: float = -inf
-    """The time of the latest report from a reporter that sees calls, and not only connections."""
-    succeeded_s: float = -inf
-    """The time of the latest report with a success."""
+    succeeded_s: float = -inf  # The time of the latest report with a success.
+    # The time of the latest report with a response that took at least `OVERDUE_S`.
     long_call_s: float = -inf
-    """The time of the latest report with a response that took at least ``OVERDUE_S``."""
 
     @property
     def sides(self) -> tuple[ServiceAttempts, ServiceAttempts]:
@@ -106,12 +102,12 @@ class InstanceCalls:
     """The latest attempts on all instances, and the callers of each service."""
 
     def __init__(self) -> None:
+        # The services that may have a fault, with the time of their latest bad or slow attempt.
         self.unusual: dict[ServiceName, float] = {}
-        """The services that may have a fault, with the time of their latest bad or slow attempt."""
         self._services: dict[ServiceName, _Service] = {}
         self._limit = SharedLimit(_HISTORIES_MAX)
+        # When `expire` last discarded old reports. The queries use it as the current time.
         self._last_expiry_s = -inf
-        """When ``expire`` last discarded old reports. The queries use it as the current time."""
 
     def add(
         self, reporter: Reporter, name: ServiceName, rows: list[InstanceCounts], now_s: float

@@ -28,49 +28,37 @@ from waypost._base.protocol.reports.traffic import (
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId
 
+# How long attempts count. Callers try an ejected instance again within five minutes.
 RETAINED_S: Final = 330.0
-"""How long attempts count. Callers try an ejected instance again within five minutes."""
+
 UNANSWERED_STATUSES: Final = (CONNECT, TIMEOUT, CANCELED)
+# Two attempts without a response cause an ejection, so they show a fault.
 UNANSWERED_MIN: Final = 2
-"""The number of attempts without a response that shows a fault, because two cause an ejection."""
-OTHERS_MIN: Final = 10
-"""The number of attempts on other instances that a comparison needs."""
-_SUCCESSES_MIN: Final = 3
-"""The number of successes that show a repair, or an instance's latency."""
-_PATTERN_PERIODS: Final = 3
-"""The number of periods that show a pattern of failures."""
-_PERIODS_MAX: Final = 10
-"""The number of periods that are retained for an instance."""
+OTHERS_MIN: Final = 10  # The attempts on other instances that a comparison needs.
+_SUCCESSES_MIN: Final = 3  # This many show a repair, or an instance's latency.
+_PATTERN_PERIODS: Final = 3  # This many periods show a pattern of failures.
+_PERIODS_MAX: Final = 10  # Per instance.
+# Every process that still calls an instance reports on it within this time.
 _REPORT_GAP_S: Final = 1.5 * REPORT_S
-"""The time within which every process that still calls an instance reports on it."""
-_MACHINES_MAX: Final = 5
-"""The number of callers' machines without a response that are retained for an instance."""
+_MACHINES_MAX: Final = 5  # The callers' machines without a response that are kept per instance.
 
+# No instance is slow below this latency (100 ms), because a busy machine adds that much.
 SLOW_BUCKET: Final = bucket_of(100_000_000)
-"""The latency (100 ms) below which no instance is slow, because a busy machine adds that much."""
-_SLOWER_BUCKETS: Final = 7
-"""How much slower than the others a slow instance is. Seven buckets are a factor of five."""
+_SLOWER_BUCKETS: Final = 7  # A slow instance is five times slower than the others.
+# How long the weak faults, "silent" and "flaky", last if an instance gets no further attempts. The
+# time is so short that a single attempt without a response cannot raise an alert.
 _UNCONFIRMED_S: Final = 240.0
-"""How long the weak faults, "silent" and "flaky", last if an instance gets no further attempts.
-
-The time is so short that a single attempt without a response cannot raise an alert.
-"""
-_USUAL_FAILURE_SHARE: Final = 0.02
-"""The share of failed attempts up to which the other instances are taken to work."""
+_USUAL_FAILURE_SHARE: Final = 0.02  # Up to this share, the other instances are taken to work.
+# How unlikely it must be as a coincidence that an instance only fails while the others work.
+# Callers eject an instance after two or three failures, so those few must be able to reach it.
+# Three failures beside three successes of the others have a chance of 0.05.
 _CHANCE_IF_DEAD: Final = 0.06
-"""How unlikely it must be as a coincidence that an instance only fails while the others work.
-
-Callers eject an instance after two or three failures, so those few must be able to reach it.
-Three failures beside three successes of the others have a chance of 0.05.
-"""
-_CHANCE_IF_OTHERS_WORK: Final = 1e-3
-"""The same for an instance that also has successes."""
+_CHANCE_IF_OTHERS_WORK: Final = 1e-3  # The same for an instance that also has successes.
+# The same if the others fail too. Every report on every instance is a new chance for bad luck.
 _CHANCE_IF_OTHERS_FAIL: Final = 1e-5
-"""The same if the others fail too. Every report on every instance is a new chance for bad luck."""
+# The ratio of two failure rates from which a different mix of calls no longer explains them.
 _DILUTION_MAX: Final = 5
-"""The ratio of two failure rates from which a different mix of calls no longer explains them."""
-_TICKS_PER_S: Final = 4
-"""The precision with which the times of reports are compared."""
+_TICKS_PER_S: Final = 4  # The precision with which the times of reports are compared.
 
 
 class FailureCount(NamedTuple):
@@ -91,35 +79,28 @@ class _Period(msgspec.Struct, gc=False):
 
     began_s: float
     ended_s: float = -inf
-    failed_s: float = inf
-    """The time of the first report with a failure."""
+    failed_s: float = inf  # The time of the first report with a failure.
     succeeded: int = 0
     failed: int = 0
-    throttled: int = 0
-    """The failures with the status 429, which is no server error."""
-    quickest: int = BUCKETS
-    """The lowest latency bucket. The initial value is above all buckets."""
+    throttled: int = 0  # The failures with the status 429, which is no server error.
+    quickest: int = BUCKETS  # The lowest latency bucket. The initial value is above all buckets.
+    # The highest median of the reports as a latency bucket, or None if none had latencies.
     median: int | None = None
-    """The highest median of the reports as a latency bucket, or None if none had latencies."""
 
 
 class AttemptHistory(msgspec.Struct, gc=False):
     """The latest attempts on one instance, as its callers or its provider report them."""
 
-    account: str
-    """The identity whose share of the memory includes this entry."""
+    account: str  # The identity whose share of the memory includes this entry.
     periods: list[_Period] = []
+    # The most frequent status of the failures in the latest report that had any.
     status: str = UNKNOWN
-    """The most frequent status of the failures in the latest report that had any."""
-    succeeded_s: float = -inf
-    """The time of the latest report with a success."""
+    succeeded_s: float = -inf  # The time of the latest report with a success.
+    # The service's total of attempts at this instance's latest success. `InstanceCalls` sets it,
+    # because a history does not see the attempts on other instances.
     total_at_success: int = 0
-    """The service's total of attempts at this instance's latest success.
-
-    ``InstanceCalls`` sets it, because a history does not see the attempts on other instances.
-    """
+    # The attempts without a response by the caller's machine, with the latest machine last.
     unanswered: dict[str, _Unanswered] = {}
-    """The attempts without a response by the caller's machine, with the latest machine last."""
 
     def add(self, counts: Counts, failed: int, machine: str, now_s: float) -> None:
         """Add the attempts of one report.
@@ -286,18 +267,16 @@ class InstanceFault(NamedTuple):
     - ``flaky``: failures keep occurring among successes.
     - ``slow``: even the quickest responses are much slower than those of the other instances.
     """
-    detail: str
-    """The status of the failures, the machines of the blocked callers, or the latency."""
+    detail: str  # The status of the failures, the machines of the blocked callers, or the latency.
+    # False if the other instances are not known to fail less, so the service may be at fault.
     stands_out: bool = True
-    """False if the other instances are not known to fail less, so the service may be at fault."""
 
 
 class ServiceAttempts(msgspec.Struct, gc=False):
     """The attempts on a service that either its callers or its providers report."""
 
     instances: dict[InstanceId, AttemptHistory] = {}
-    total: int = 0
-    """The number of attempts on all instances so far."""
+    total: int = 0  # The number of attempts on all instances so far.
     reported_s: float = -inf
 
     def faults(self, now_s: float) -> Steps[dict[InstanceId, InstanceFault]]:

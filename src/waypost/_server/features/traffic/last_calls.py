@@ -18,31 +18,27 @@ from waypost._server.features.traffic.slots import SLOT_S, WINDOW_SLOTS, Traffic
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, Record, Revision, ServiceName
 
+# How long a caller's report shows what the callers can see, apart from its interval.
 _RECENT_S: Final = WINDOW_SLOTS * SLOT_S
-"""How long a caller's report shows what the callers can see, apart from its interval."""
-_EXPIRY_INTERVAL_S: Final = 60
-"""The time between two searches for the entries of removed instances."""
+_EXPIRY_INTERVAL_S: Final = 60  # Between two searches for the entries of removed instances.
 
 
 class _Instance(msgspec.Struct, gc=False):
-    called_s: float = -inf
-    """The time of the latest report with an attempt."""
+    called_s: float = -inf  # The time of the latest report with an attempt.
+    # The incarnation that has reported its own requests. The next one may have no server hook.
     provider: int | None = None
-    """The incarnation that has reported its own requests. The next one may have no server hook."""
+    # The service's revision when `provider` was set. Until it changes, no record is decoded.
     checked_revision: Revision | None = None
-    """The service's revision when ``provider`` was set. Until it changes, no record is decoded."""
+    # Whether a TCP proxy has connected. Such a connection can carry unseen calls for days.
     has_connections: bool = False
-    """Whether a TCP proxy has connected. Such a connection can carry unseen calls for days."""
 
 
 class _Service(msgspec.Struct, gc=False):
     instances: dict[InstanceId, _Instance] = {}
-    named_s: float = -inf
-    """The time of the latest report of a caller that sees which instance gets each call."""
-    unnamed_s: float = -inf
-    """The time of the latest report of a caller that does not."""
+    named_s: float = -inf  # The latest report of a caller that sees which instance gets each call.
+    unnamed_s: float = -inf  # The latest report of a caller that does not.
+    # The latest partial or dropped report, which may hide calls to any instance.
     missed_s: float = -inf
-    """The time of the latest partial or dropped report, which may hide calls to any instance."""
 
 
 class LastCalls:
@@ -55,8 +51,8 @@ class LastCalls:
         self._catalog = catalog
         self._clock = clock
         self._services: dict[ServiceName, _Service] = {}
+        # The time since which this node has been running and receiving its peers' reports.
         self._connected_s = clock.now_s()
-        """The time since which this node has been running and receiving its peers' reports."""
         self._last_expiry_s = self._connected_s
 
     def tick(self) -> None:

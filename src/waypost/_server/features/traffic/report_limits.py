@@ -22,28 +22,20 @@ from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Invalid
 
 REPORT_COST: Final = 15
-CALLS_COST: Final = 1
-"""The cost of a report's counts of whole calls to one service."""
-TOTAL_COST: Final = 2
-"""The cost of storing the total of one version, or of the calls that found no instance."""
-_ROUTE_COST: Final = 3
-"""The cost of recording one failing request path, if a service's list of them is already full."""
-_ENTRIES_PER_UNIT: Final = 12
-"""The number of a row's latency buckets and statuses that together cost one unit."""
+CALLS_COST: Final = 1  # For a report's counts of whole calls to one service.
+TOTAL_COST: Final = 2  # For the total of one version, or of the calls that found no instance.
+_ROUTE_COST: Final = 3  # For one failing request path, if the service's list is already full.
+_ENTRIES_PER_UNIT: Final = 12  # This many latency buckets and statuses of a row cost one unit.
 
-_REQUESTS_MAX: Final = 10**8
-"""The most attempts on one instance in one report. No process is nearly that fast."""
+_REQUESTS_MAX: Final = 10**8  # Per instance and report. No process is nearly that fast.
 
+# Above this rate of reported instances, clients report less often. It takes 4% of a core.
 ROWS_PER_S: Final = 4_000
-"""The rate of reported instances above which clients report less often. It takes 4% of a core."""
+# The rows from a node's own clients that the tenants share in each slot. The limit protects the
+# peers from clients that ignore the interval. It allows one tenant 20,000 clients with a few
+# instances each.
 ROWS_PER_SLOT_MAX: Final = 720_000
-"""The number of rows from a node's own clients that the tenants share in each slot.
-
-The limit protects the peers from clients that ignore the interval. It allows one tenant 20,000
-clients with a few instances each.
-"""
-INTERVAL_S_MAX: Final = 15.0
-"""The longest interval between reports, so that a rollout still sees a failure soon."""
+INTERVAL_S_MAX: Final = 15.0  # Between reports, so that a rollout still sees a failure soon.
 
 
 def cost_of_attempts(
@@ -151,12 +143,10 @@ class ReportPace:
     """Derives the interval between a client's reports from the cost of all recent reports."""
 
     def __init__(self, now_s: float) -> None:
+        # The interval that would keep the cost at `ROWS_PER_S`, up to `INTERVAL_S_MAX`.
         self.required_s = 0.0
-        """The interval that would keep the cost at ``ROWS_PER_S``, up to ``INTERVAL_S_MAX``."""
-        self.previous_s = 0.0
-        """The interval that applied before the latest adjustment."""
-        self.rows = 0
-        """The cost of all reports since the latest adjustment."""
+        self.previous_s = 0.0  # The interval that applied before the latest adjustment.
+        self.rows = 0  # The cost of all reports since the latest adjustment.
         self._adjusted_s = now_s
 
     def adjust(self, now_s: float, interval_s: float) -> None:
@@ -175,8 +165,7 @@ class ReportQuota:
 
     def __init__(self) -> None:
         self._slot = 0
-        self.rows = SharedLimit(ROWS_PER_SLOT_MAX)
-        """The rows of each identity in the current slot."""
+        self.rows = SharedLimit(ROWS_PER_SLOT_MAX)  # By identity, in the current slot.
 
     def admits(self, identity: str, now_s: float) -> bool:
         """Return False if an identity has used its share of the current slot's rows."""

@@ -48,23 +48,18 @@ from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_s
 from waypost.errors import Denied, Overloaded
 from waypost.model import Revision, ServiceName, validate_service
 
-RELAY_S: Final = 0.5
-"""How long reports are collected before they are relayed in one message."""
-_RELAYED_ROWS_MAX: Final = 2_000
-"""The number of rows at which reports are relayed at once, which keeps the messages small."""
+RELAY_S: Final = 0.5  # Reports are collected for this long, and then relayed in one message.
+_RELAYED_ROWS_MAX: Final = 2_000  # This many rows are relayed at once, to keep messages small.
 
+# The pause between two scans of a service. A scan takes about 0.1% of the pause.
 _RESCAN_S_PER_INSTANCE: Final = 0.001
-"""The pause between two scans of a service. A scan takes about 0.1% of the pause."""
 
+# How long a slot waits for reports after they are due, to allow for the relay and busy clients.
 _LATE_S: Final = 2.0
-"""How long a slot waits for reports after they are due, to allow for the relay and busy clients."""
 
+# Receives an identity ("" for a client without a token), a service, the rows, the reporter's kind,
+# and the seconds since the report's period began. It must not change the counts.
 OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource, float], None]
-"""A callback that receives an identity, a service, the rows, the reporter's kind, and the number of
-seconds since the report's period began.
-
-The counts must not be changed. The identity is "" for a client without a token.
-"""
 
 
 class RelayedReport(msgspec.Struct, array_like=True, gc=False):
@@ -76,8 +71,8 @@ class RelayedReport(msgspec.Struct, array_like=True, gc=False):
     machine: str = ""
 
 
+# A batch has the time at which it was sent, on the sender's clock, and its reports.
 decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[RelayedReport]]).decode
-"""Decode a batch into the time at which it was sent, on the sender's clock, and its reports."""
 
 
 class _ReportRelay:
@@ -192,10 +187,9 @@ class Traffic:
         wall_ms: Callable[[], int],
         is_cut_off: Callable[[], bool],
     ) -> None:
+        # Called for every service in every report of the cluster.
         self.on_counts: list[OnCounts] = []
-        """Callbacks that run for every service in every report of the cluster."""
-        self.shortest_s = REPORT_S
-        """The interval between a client's reports while the node is not busy."""
+        self.shortest_s = REPORT_S  # The interval between reports while the node is not busy.
         self._catalog = catalog
         self._clock = TrafficClock(clock, wall_ms)
 
@@ -210,8 +204,7 @@ class Traffic:
         self._quota = ReportQuota()
         self._versions = _KnownVersions(catalog, self.store, self._clock.now_s)
         self._relay = _ReportRelay(self._clock.now_s)
-        self._closing: asyncio.Task[None] | None = None
-        """The task that closes the store's complete slots."""
+        self._closing: asyncio.Task[None] | None = None  # Closes the store's complete slots.
 
     def attach(self, peers: PeerChannels) -> None:
         """Exchange reports with the other nodes."""

@@ -28,19 +28,14 @@ from waypost._server.features.traffic.sums import (
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
-SLOT_S: Final = 10
-"""The resolution of the series. A slot usually covers two reports of each consumer."""
-SLOTS: Final = 360
-"""The length of the series, which is one hour."""
-_FIELDS: Final = 4
-"""The numbers in a point of a series: the requests, the errors, the p50 and the p99."""
+SLOT_S: Final = 10  # A slot usually covers two reports of each consumer.
+SLOTS: Final = 360  # A series covers one hour.
+_FIELDS: Final = 4  # A point of a series has the requests, the errors, the p50 and the p99.
+# The point of a slot without traffic. NaN stands for an unknown value.
 _NO_POINT: Final = array("f", [0.0, nan, nan, nan])
-"""The point of a slot without traffic. NaN stands for an unknown value."""
 
-CONSUMERS_MAX: Final = 1_000
-"""The maximum number of consumers of a service per slot, which keeps a response small."""
-WINDOW_SLOTS: Final = 3
-"""The number of slots behind the current figures, which is enough for a steady p99."""
+CONSUMERS_MAX: Final = 1_000  # Per service and slot, which keeps a response small.
+WINDOW_SLOTS: Final = 3  # The slots behind the current figures, which are enough for a steady p99.
 
 
 class Series:
@@ -52,16 +47,13 @@ class Series:
     __slots__ = ("_end", "_points", "account", "last", "local_counters")
 
     def __init__(self, account: str, slot: int) -> None:
-        self.account = account
-        """The identity whose quota of series includes this one."""
-        self.last = slot
-        """The latest slot with a report, which may still be open."""
+        self.account = account  # The identity whose quota of series includes this one.
+        self.last = slot  # The latest slot with a report, which may still be open.
+        # Running totals of the attempts that this node's own clients have reported.
         self.local_counters: dict[TrafficSource, Sums] = {}
-        """Running totals of the attempts that this node's own clients have reported, by kind."""
+        # The points of consecutive slots, oldest first, with `_FIELDS` numbers each.
         self._points = array("f")
-        """The points of consecutive slots, oldest first, with ``_FIELDS`` numbers each."""
-        self._end = 0
-        """The slot that follows the last one in ``_points``."""
+        self._end = 0  # The slot that follows the last one in `_points`.
 
     def counter(self, reporter_kind: TrafficSource) -> Sums:
         """Return an entry of ``local_counters``, and create it if it is missing."""
@@ -132,11 +124,9 @@ class TrafficClock:
 class Reporter(NamedTuple):
     identity: str
     consumer: str
-    is_own: bool
-    """Whether the client is connected to this node."""
+    is_own: bool  # Whether the client is connected to this node.
     kind: TrafficSource = "python"
-    machine: str = ""
-    """The address from which the client has connected, or "" if it is unknown."""
+    machine: str = ""  # The address from which the client has connected, or "" if it is unknown.
 
 
 class ServiceSlot:
@@ -144,25 +134,18 @@ class ServiceSlot:
                  "own_served", "served", "served_by_instance")  # fmt: skip
 
     def __init__(self, began_s: float) -> None:
-        self.began_s = began_s
-        """The earliest time in the slot that a report covers."""
-        self.called: dict[str, Sums] = {}
-        """The sums of the consumers' side by version."""
-        self.served: dict[str, Sums] = {}
-        """The providers' sums by version."""
+        self.began_s = began_s  # The earliest time in the slot that a report covers.
+        self.called: dict[str, Sums] = {}  # The consumers' sums by version.
+        self.served: dict[str, Sums] = {}  # The providers' sums by version.
+        # The providers' sums by instance and version.
         self.served_by_instance: dict[tuple[InstanceId, str], Sums] = {}
-        """The providers' sums by instance and version."""
+        # The number of each version's attempts in `served` from this node's own clients.
         self.own_served: dict[str, float] = {}
-        """The number of each version's attempts in ``served`` from this node's own clients."""
+        # The consumers' sums by instance and version, of the reports that begin in this slot. The
+        # id is "" for instances that are not registered.
         self.called_by_instance: dict[tuple[InstanceId, str], Sums] = {}
-        """The consumers' sums by instance and version, of the reports that begin in this slot.
-
-        The id is "" for instances that are not registered.
-        """
-        self.consumers: dict[tuple[str, str], Sums] = {}
-        """The sums by consumer and identity."""
-        self.is_partial = False
-        """Whether some attempts are missing from the sums."""
+        self.consumers: dict[tuple[str, str], Sums] = {}  # By consumer and identity.
+        self.is_partial = False  # Whether some attempts are missing from the sums.
 
 
 class Window(NamedTuple):
@@ -170,8 +153,8 @@ class Window(NamedTuple):
 
     slots: list[ServiceSlot]
     seconds: float
+    # The window without those of its end slots that the calls of consumers reach beyond.
     inner: Sequence[list[ServiceSlot]] = ()
-    """The window without those of its end slots that the calls of consumers reach beyond."""
 
     def versions(self) -> dict[str, Sums]:
         """Return the attempts of both sides by version.
@@ -203,10 +186,8 @@ class OpenSlot:
 
     def __init__(self, rows_max: int) -> None:
         self.services: dict[ServiceName, ServiceSlot] = {}
-        self._version_rows = SharedLimit(rows_max)
-        """The limit on the sums by version."""
-        self._detail_rows = SharedLimit(rows_max)
-        """The limit on the sums by instance and by consumer."""
+        self._version_rows = SharedLimit(rows_max)  # For the sums by version.
+        self._detail_rows = SharedLimit(rows_max)  # For the sums by instance and by consumer.
 
     def add_called(
         self, slot: ServiceSlot, reporter: Reporter, by_version: dict[str, Counts], share: float
@@ -287,8 +268,7 @@ class Unreported(NamedTuple):
     """The errors of a service that only its providers report."""
 
     errors: float
-    served: float
-    """All requests of the providers, whether or not a consumer accounts for them."""
+    served: float  # All requests of the providers, whether or not a consumer accounts for them.
 
 
 def unreported_errors(slots: Collection[ServiceSlot]) -> Unreported | None:

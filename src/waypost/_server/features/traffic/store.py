@@ -43,38 +43,28 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
-SPARKLINE_SLOTS: Final = 30
-"""The length of the series in a summary, which is five minutes."""
+SPARKLINE_SLOTS: Final = 30  # The series in a summary covers five minutes.
+# A series takes about 7 KB. A service has one, plus one per version. A single tenant can have half
+# of them.
 SERIES_MAX: Final = 20_000
-"""The maximum number of series, of about 7 KB. A service has one, plus one per version.
-
-A single tenant can have half of them.
-"""
+# An identity is short of quota if it has room for fewer new series than this share of its own. Its
+# idle series then expire after a window instead of an hour, so that new ones fit.
 _CROWDED_BELOW: Final = 0.1
-"""An identity is short of quota if it has room for fewer new series than this share of its own.
-
-Its idle series then expire after a window instead of an hour, so that new ones fit.
-"""
-VERSIONS_MAX: Final = 16
-"""The maximum number of versions per service, which allows a deployment every four minutes."""
+VERSIONS_MAX: Final = 16  # Per service. This allows a deployment every four minutes.
+# The sums of each kind in one slot, which take up to 26 MB. The sums by version are one kind, and
+# those by instance or by consumer are the other.
 ROWS_MAX: Final = 20_000
-"""The maximum number of sums of each kind in one slot. That many sums take up to 26 MB.
-
-The sums by version are one kind, and those by instance or by consumer are the other.
-"""
-NO_VERSION: Final = "\0"
-"""The key that takes the place of a version for the calls that found no instance."""
+NO_VERSION: Final = "\0"  # Takes the place of a version for the calls that found no instance.
+# The key of all versions that have no series, which bounds the work of merging a slot.
 _OTHER_VERSIONS: Final = "\1"
-"""The key of all versions that have no series, which bounds the work of merging a slot."""
 
 
 class Outline(NamedTuple):
     """What a window contains. Finding that out costs far less than computing its figures."""
 
+    # Whether any attempt has ended in an error or a client error, or was overdue.
     has_trouble: bool
-    """Whether any attempt has ended in an error or a client error, or was overdue."""
-    has_providers: bool
-    """Whether any provider has reported."""
+    has_providers: bool  # Whether any provider has reported.
 
 
 class StoredService:
@@ -86,18 +76,14 @@ class StoredService:
     def __init__(self, account: str, slot_number: int) -> None:
         self.total = Series(account, slot_number)
         self.versions: dict[str, Series] = {}
-        self.recent: dict[int, ServiceSlot] = {}
-        """The closed slots of the window, by number."""
+        self.recent: dict[int, ServiceSlot] = {}  # The closed slots of the window, by number.
+        # The latest slot for which a consumer has reported. At first, it is long past.
         self.last_called = -SLOTS
-        """The latest slot for which a consumer has reported. At first, it is long past."""
-        self.last_expired_called = -SLOTS
-        """The latest such slot that has left the window."""
+        self.last_expired_called = -SLOTS  # The latest such slot that has left the window.
         self.summary: TrafficSummary | None = None
-        self.summary_end = 0
-        """The value of ``TrafficStore.end`` for which ``summary`` was computed."""
+        self.summary_end = 0  # The value of `TrafficStore.end` for which `summary` was computed.
         self.outline: Outline | None = None
-        self.outline_end = 0
-        """The same for ``outline``."""
+        self.outline_end = 0  # The same for `outline`.
 
 
 class _Overlap(NamedTuple):
@@ -111,18 +97,17 @@ class _Overlap(NamedTuple):
 class TrafficStore:
     def __init__(self, now_s: float) -> None:
         self.services: dict[ServiceName, StoredService] = {}
-        self.end = floor(now_s / SLOT_S)
-        """The slot that follows the last one that can be read."""
+        self.end = floor(now_s / SLOT_S)  # The slot that follows the last one that can be read.
+        # The latest slot in which a series or a report was refused. At first, it is long past.
         self.dropped_at = -SLOTS
-        """The latest slot in which a series or a report was refused. At first, it is long past."""
+        # The services whose providers have errors in the window that no consumer reports.
         self.unreported: dict[ServiceName, Unreported] = {}
-        """The services whose providers have errors in the window that no consumer reports."""
+        # The oldest slot that accepts reports. It is ahead of `end` while slots are closing.
         self._first_open = self.end
-        """The oldest slot that accepts reports. It is ahead of ``end`` while slots are closing."""
+        # The slots that accept reports, by number.
         self._open = defaultdict[int, OpenSlot](lambda: OpenSlot(ROWS_MAX))
-        """The slots that accept reports, by number."""
+        # Each series counts for the identity that has caused it.
         self._series_quota = SharedLimit(SERIES_MAX)
-        """The quota of series. Each series counts for the identity that has caused it."""
 
     def add(
         self,

@@ -33,22 +33,19 @@ from waypost._base.protocol.reports.traffic import (
     upper_bound_s,
 )
 
+# A sum is full at this many distinct statuses, and further failures count as "unknown". A client
+# error gets a new entry only while the sum is less than half full, so that room remains for
+# failures. Otherwise, it is counted without its status.
 STATUSES_MAX: Final = 10
-"""The number of distinct statuses at which a sum is full. Further failures count as "unknown".
-
-A client error gets a new entry only while the sum is less than half full, so that room remains for
-failures. Otherwise, it is counted without its status.
-"""
-_FAILURES: Final = FAILURES | {NO_INSTANCE}
-"""The statuses that count as errors. All others are client errors."""
+_FAILURES: Final = FAILURES | {NO_INSTANCE}  # All other statuses are client errors.
+# These statuses get an entry even in a full sum, because other figures depend on them.
 _ALWAYS_LISTED: Final = (CANCELED, CONNECT, NO_INSTANCE)
-"""The statuses that get an entry even in a full sum, because other figures depend on them."""
+# One bit for each kind of reporter, so that a set of kinds fits in an integer.
 _BITS: Final[dict[TrafficSource, int]] = {
     reporter_kind: 1 << at for at, reporter_kind in enumerate(get_args(TrafficSource))
 }
-"""One bit for each kind of reporter, so that a set of kinds fits in an integer."""
+# An empty histogram with single ("f") and with double ("d") precision, for copying.
 _EMPTY: Final = {code: array(code, [0.0] * BUCKETS) for code in "fd"}
-"""An empty histogram with single ("f") and with double ("d") precision, for copying."""
 
 
 class Sums:
@@ -74,14 +71,12 @@ class Sums:
         self.client_errors = 0.0
         self.overdue = 0.0
         self.redirects = 0.0
-        self.provider_requests = 0.0
-        """The number of requests that providers have reported. ``merge`` sets it."""
-        self.unaccounted = 0.0
-        """The number of those requests that no consumer has reported."""
+        self.provider_requests = 0.0  # The requests that providers have reported. `merge` sets it.
+        self.unaccounted = 0.0  # Those of them that no consumer has reported.
         self.latency = _EMPTY["d" if is_counter else "f"][:]
         self.statuses: dict[str, float] = {}
+        # The kinds of reporters behind the sums, as a combination of `_BITS`.
         self.reporter_bits = 0
-        """The kinds of reporters behind the sums, as a combination of ``_BITS``."""
 
     def add_counts(self, counts: Counts, reporter_kind: TrafficSource, share: float = 1) -> None:
         """Add a share of a report's attempts."""

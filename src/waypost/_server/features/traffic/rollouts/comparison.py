@@ -44,32 +44,31 @@ from waypost._server.features.traffic.rollouts.evidence import (
 )
 from waypost._server.features.traffic.rollouts.samples import Path, Sample
 
-_REPAIR_MARGIN: Final = 1.25
-"""The factor that turns the measured share of repaired calls into an upper estimate."""
+_REPAIR_MARGIN: Final = 1.25  # Turns the measured share of repaired calls into an upper estimate.
 
+# The least allowance for client errors. A good version may validate requests more strictly.
 CLIENT_ERROR_RATE_MIN: Final = 0.05
-"""The least allowance for client errors. A good version may validate requests more strictly."""
+# The least allowance for `NO_ROUTE_STATUSES`. It is low, because a rare path can be vital.
 NO_ROUTE_RATE_MIN: Final = 0.002
-"""The least allowance for ``NO_ROUTE_STATUSES``. It is low, because a rare path can be vital."""
+# The client errors with which servers respond to a path or a method that they lack.
 NO_ROUTE_STATUSES: Final = ("404", "405", "410", "UNIMPLEMENTED")
-"""The client errors with which servers respond to a path or a method that they lack."""
-_OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
-"""The latency bucket of the time after which a call without a response is overdue."""
-_QUICK_BUCKET: Final = bucket_of(OVERDUE_S * 10**9 // 2)
-"""The highest usual latency at which an overdue call is a fault, and not merely a slow call."""
 
+_OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
+# The highest usual latency at which an overdue call is a fault, and not merely a slow call.
+_QUICK_BUCKET: Final = bucket_of(OVERDUE_S * 10**9 // 2)
+
+# The smallest increase in latency that matters. A new connection alone can cost this much.
 SLOWER_S_MIN: Final = 0.002
-"""The smallest increase in latency that matters. A new connection alone can cost this much."""
+# The extra latency that is allowed on a path without old calls. It suffices to cross an ocean.
 DISTANCE_S: Final = 0.15
-"""The extra latency that is allowed on a path without old calls. It suffices to cross an ocean."""
+# The paths that are compared separately. This covers four zones at both ends.
 _PATHS_MAX: Final = 16
-"""The number of paths that are compared separately, which covers four zones at both ends."""
+# Above this share, repaired calls distort the mean latency of cold instances.
 _REPAIRED_MAX: Final = 0.1
-"""The share of repaired calls above which they distort the mean latency of cold instances."""
+# Up to this `_Round.skew`, the two versions are assumed to serve similar calls.
 _SKEW_MAX: Final = 1.25
-"""The highest ``_Round.skew`` at which the two versions are assumed to serve similar calls."""
+# The path of the new version's calls beyond `_PATHS_MAX`. It never has old calls.
 _OTHER_PATHS: Final = "\0", "\0"
-"""The path of the new version's calls beyond ``_PATHS_MAX``. It never has old calls."""
 
 
 class _Round(NamedTuple):
@@ -78,17 +77,13 @@ class _Round(NamedTuple):
     interval: int
     new: Counts
     old: Counts
-    all_new: Counts
-    """The new version's calls in this round and all earlier ones."""
-    all_old: Counts
-    """The old version's calls in this round and all earlier ones."""
+    all_new: Counts  # Of this round and all earlier ones.
+    all_old: Counts  # Likewise.
+    # The factor, at least 1, by which the ratio of new to old calls is lower than it should be.
+    # Suppose that the new version's share rises to 50% late in a round, which then has 100 new and
+    # 400 old calls. An outage after the rise fails equally many calls on both versions, so the
+    # tests must tolerate a ratio of 1:1 and not of 1:4. The skew is 4.
     skew: float
-    """The factor, at least 1, by which the ratio of new to old calls is lower than it should be.
-
-    Suppose that the new version's share rises to 50% late in a round, which then has 100 new and
-    400 old calls. An outage after the rise fails equally many calls on both versions, so the tests
-    must tolerate a ratio of 1:1 and not of 1:4. The skew is 4.
-    """
 
     def share_repaired_from_errors(self) -> float:
         """Return the share of the calls that only the old version fails or redirects."""
@@ -208,10 +203,8 @@ def _count_ended_or_overdue(counts: Counts) -> int:
 
 class _Percentile(NamedTuple):
     signal: Signal
-    slow_share: float
-    """The share of the calls above the percentile, such as 0.1 for the p90."""
-    factor: float
-    """The slowdown that is allowed in addition to the plan's."""
+    slow_share: float  # The share of the calls above the percentile, such as 0.1 for the p90.
+    factor: float  # The slowdown that is allowed in addition to the plan's.
     slower_s_min: float
 
 
@@ -230,22 +223,17 @@ class _PathCalls:
     __slots__ = ("all_old", "pending_cold", "pending_old", "pending_warm")
 
     def __init__(self) -> None:
-        self.pending_warm = Counts()
-        """The calls to warm instances of the new version."""
-        self.pending_cold = Counts()
-        """The calls to cold instances of the new version."""
+        self.pending_warm = Counts()  # The calls to warm instances of the new version.
+        self.pending_cold = Counts()  # The calls to its cold instances.
         self.pending_old = Counts()
-        self.all_old = Counts()
-        """The old version's calls in all rounds so far."""
+        self.all_old = Counts()  # The old version's calls in all rounds so far.
 
 
 class _Baseline(NamedTuple):
     """The old version's calls with which the new version's calls on one path are compared."""
 
-    recent: Counts
-    """The calls of the current round."""
-    usual: Counts
-    """The calls of all rounds, whose percentiles define a slow call."""
+    recent: Counts  # The calls of the current round.
+    usual: Counts  # The calls of all rounds, whose percentiles define a slow call.
     is_same_path: bool
 
     @property
@@ -262,14 +250,11 @@ class _LatencyComparison:
         self._plan = plan
         self._evidence = evidence
         self._paths: dict[Path, _PathCalls] = {}
-        self.cold_calls = ColdCalls()
-        """The latency of the calls to cold instances. It is reset by a round without such calls."""
+        self.cold_calls = ColdCalls()  # Reset by a round without calls to cold instances.
+        # The new version's timed calls that were compared with old calls on the same path.
         self.same_path_count = 0
-        """The new version's timed calls that were compared with old calls on the same path."""
-        self.other_path_count = 0
-        """The new version's timed calls that had to be compared with old calls on other paths."""
-        self.warm_count = 0
-        """The new version's timed calls to warm instances that were compared, on any path."""
+        self.other_path_count = 0  # Those that had to be compared with old calls on other paths.
+        self.warm_count = 0  # Those that went to warm instances, on any path.
 
     def add(self, sample: Sample) -> None:
         """Add the calls to one instance. Old calls on a path beyond ``_PATHS_MAX`` are dropped."""
@@ -389,16 +374,13 @@ class Comparison:
     def __init__(self, plan: RolloutPlan, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that the proof of a fault needs."""
         self.intervals_min = intervals_min
+        # The signal "cold", for instances that are slow just after their start, has another kind of
+        # test. Its figures are in `latency.cold_calls`.
         self.evidence: dict[Signal, Evidence] = {
             signal: Evidence(intervals_min) for signal in SIGNALS if signal != "cold"
         }
-        """The evidence by signal.
-
-        The signal "cold", for instances that are slow just after their start, has another kind of
-        test. Its figures are in ``latency.cold_calls``.
-        """
+        # The evidence that the old version fails more often than the new one.
         self.old_is_worse = Evidence(intervals_min)
-        """The evidence that the old version fails more often than the new one."""
         self._outcomes = _OutcomeComparison(plan, self.evidence, self.old_is_worse)
         self.latency = _LatencyComparison(plan, self.evidence)
         self.failures = Failures()
@@ -407,10 +389,8 @@ class Comparison:
         self._pending_old = Counts()
         self._compared_new = Counts()
         self._compared_old = Counts()
-        self.compared_in = 0
-        """The latest report interval in which calls were compared."""
-        self.good = 0
-        """The successful calls to the new version that were compared."""
+        self.compared_in = 0  # The latest report interval in which calls were compared.
+        self.good = 0  # The successful calls to the new version that were compared.
 
     def add(self, samples: Iterable[Sample]) -> None:
         """Add the calls of one report."""

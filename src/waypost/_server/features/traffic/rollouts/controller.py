@@ -38,10 +38,10 @@ from waypost.model._limits import RULE_ITEMS_MAX
 
 log = logging.getLogger("waypost.server")
 
+# The interval between decisions. Reports from other nodes arrive at about the same interval.
 DECIDE_NS: Final = 1_000_000_000
-"""The interval between decisions. Reports from other nodes arrive at about the same interval."""
+# How long a node needs after its start to learn the callers, which must reconnect and report.
 LISTEN_NS: Final = 30_000_000_000
-"""How long a node needs after its start to learn the callers, which must reconnect and report."""
 
 
 class RolloutController:
@@ -56,25 +56,24 @@ class RolloutController:
         self._node = node
         self._checks = ExternalChecks(node, webhooks, self._refresh_progress)
 
+        # The services that have a canary. `_refresh_progress` maintains this.
         self._active: dict[ServiceName, Progress] = {}
-        """The progress of each service that has a canary. ``_refresh_progress`` maintains it."""
+        # The instances of the services that have a rule, each with the service's revision.
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
-        """The instances of the services that have a rule, each with the service's revision."""
+        # The tenants that last called each service, however long ago, oldest first.
         self._callers: dict[ServiceName, list[str]] = {}
-        """The tenants that last called each service, however long ago, oldest first."""
+        # From this time on, `_callers` is complete enough to be stored in a rollout.
         self._knows_callers_at_ns = node.clock() + LISTEN_NS
-        """The time from which ``_callers`` is complete enough to be stored in a rollout."""
+        # The time of each service's latest report of a call.
         self._called_ns: dict[ServiceName, int] = {}
-        """The time of each service's latest report of a call."""
+        # Since this time, the node has missed no reports, so silence means no calls.
         self._hearing_since_ns = self._knows_callers_at_ns
-        """The time since which this node has missed no reports, so silence means no calls."""
 
+        # The write in progress for each service. Further decisions are dropped until it ends.
         self._writing: dict[ServiceName, asyncio.Task[None]] = {}
-        """The write in progress for each service. Further decisions are dropped until it ends."""
+        # The time of the next decisions, or None while they are being queued.
         self._due_ns: int | None = 0
-        """The time of the next decisions, or None while they are being queued."""
-        self._deciding = set[str]()
-        """The tenants whose decisions are queued or being made."""
+        self._deciding = set[str]()  # The tenants whose decisions are queued or being made.
 
     def attach(self, traffic: Traffic) -> None:
         """Follow the reports and the crashes, and decide about once a second."""

@@ -33,20 +33,18 @@ from waypost._server.features.traffic.rollouts.witnesses import (
     proven_repair,
 )
 
+# The calls that a canary must serve without an error to be labeled "passed". A version that fails a
+# fifth of its calls is very unlikely to look good for this many.
 _PASS_CALLS_MIN: Final = 50
-"""The number of calls that a canary must serve without an error to be labeled "passed".
-
-A version that fails a fifth of its calls is very unlikely to look good for this many calls.
-"""
+# How long an early step may last during a suspicion. Its share proves a fault only slowly.
 SUSPECTED_STEP_MS: Final = 55_000
-"""How long an early step may last during a suspicion. Its share proves a fault only slowly."""
+# How long a canary may last during a suspicion. Kubernetes waits as long for a Deployment.
 SUSPECTED_CANARY_MS: Final = 600_000
-"""How long a canary may last during a suspicion. Kubernetes waits as long for a Deployment."""
+# A clear fault is proved in this time. The providers need four reports, 5 s apart.
 _PROOF_MS: Final = 30_000
-"""The time in which a clear fault is proved. The providers need four reports, 5 s apart."""
 
+# The consecutive failures of the external check that fail a version. One can be a timeout.
 CHECK_FAILURES_MAX: Final = 3
-"""The consecutive failures of the external check that fail a version. One can be a timeout."""
 
 
 def hold_ms(progress: Progress) -> int:

@@ -46,65 +46,51 @@ Signal = Literal[
 """
 SIGNALS: Final[tuple[Signal, ...]] = get_args(Signal)
 
+# The new version's rate of any kind of error may exceed the old version's by this factor.
 ERROR_FACTOR: Final = 1.25
-"""The factor by which the new version's rate of any kind of error may exceed the old version's."""
+# The strength that proves a fault. A version at the tolerated limit reaches it with a chance of
+# about 1%. An equally good version is well inside that limit, and reaches it far less often.
 PROOF: Final = log(100)
-"""The strength that proves a fault.
-
-A version at the tolerated limit reaches it with a chance of about 1%. An equally good version is
-well inside that limit, and reaches it far less often.
-"""
+# The strength that keeps a new version from being labeled "passed", although it proves nothing.
 DOUBT: Final = log(5)
-"""The strength that keeps a new version from being labeled "passed", although it proves nothing."""
+# The strength that makes a rollout last longer. One unexplained error can reach it.
 SUSPICION: Final = log(1.5)
-"""The strength that makes a rollout last longer. One unexplained error can reach it."""
+# The alternatives that are tested. Small ones find mild faults, and large ones react quickly.
 TIMES_WORSE: Final = (2, 8, 32)
-"""The alternatives that are tested. Small ones find mild faults, and large ones react quickly."""
+# With this floor, neither a good start nor one consumer's reports can hide a later fault for long.
 LOG_RATIO_MIN: Final = -5.0
-"""The floor of a log ratio.
-
-With a floor, neither a good start nor one consumer's reports can hide a later fault for long.
-"""
+# The floor when a rollout raises the share of calls, which can overload a good version.
 _LOG_RATIO_MIN_AT_STEP: Final = -1.0
-"""The floor when a rollout raises the share of calls, which can overload a good version."""
+# The most that one report interval may add to a log ratio, by the intervals that a proof needs. The
+# calls that one pause or reset affects are not independent, so a proof must span several intervals.
+# One interval too few adds at most 4.5, which is just below `PROOF` (about 4.6).
 _GAIN_MAX_BY_INTERVALS: Final = {2: 4.5, 3: 2.25}
-"""The most that one report interval may add to a log ratio, by the intervals that a proof needs.
 
-The calls that one pause or reset affects are not independent, so a proof must span several
-intervals. One interval too few adds at most 4.5, which is just below ``PROOF`` (about 4.6).
-"""
-
-_NORMAL_SLOWDOWN: Final = 3.0
-"""The slowdown that a cold start explains."""
+_NORMAL_SLOWDOWN: Final = 3.0  # A cold start explains this much.
+# Suggests a fault. The margin allows for machines that differ in speed.
 _DOUBTFUL_SLOWDOWN: Final = 3.5
-"""The slowdown that suggests a fault. The margin allows for machines that differ in speed."""
-_FAULTY_SLOWDOWN: Final = 4.1
-"""The lowest slowdown that can prove a fault."""
+_FAULTY_SLOWDOWN: Final = 4.1  # The lowest that can prove a fault.
+# The distance from `_NORMAL_SLOWDOWN` that a proof needs. It allows for repeated testing.
 _STANDARD_ERRORS_MIN: Final = 4.25
-"""The distance from ``_NORMAL_SLOWDOWN`` that a proof needs. It allows for repeated testing."""
-_COLD_CALLS_MIN: Final = 10
-"""The number of calls from which their variance is a usable estimate."""
+_COLD_CALLS_MIN: Final = 10  # From this many calls on, their variance is a usable estimate.
+# The logarithm of the ratio between the latencies of two adjacent histogram buckets.
 _LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
-"""The logarithm of the ratio between the latencies of two adjacent histogram buckets."""
-_SLOW_INTERVALS_KEPT: Final = 3
-"""The most slow report intervals that any proof needs."""
+_SLOW_INTERVALS_KEPT: Final = 3  # No proof needs more.
 
+# The fewest calls that show a fault. One reset connection can fail a call and its retry.
 _FAULT_CALLS_MIN: Final = 3
-"""The fewest calls that show a fault. One reset connection can fail a call and its retry."""
+# The fewest calls or errors of the old version that can excuse the canary, for the same reason.
 _OLD_SAMPLE_MIN: Final = 3
-"""The fewest calls or errors of the old version that can excuse the canary, for the same reason."""
+# The standard deviations by which the canary's error rate must exceed a failing old version's.
+# Identical code does so about once in 100 comparisons.
 _DEVIATIONS_MIN: Final = 2.5
-"""The standard deviations by which the canary's error rate must exceed a failing old version's.
-
-Identical code does so about once in 100 comparisons.
-"""
 
 
 class _Peak(NamedTuple):
     """The report interval that has added most to a log ratio."""
 
+    # The amount that the interval has added above 0, and that was not lost again since.
     gain: float
-    """The amount that the interval has added above 0, and that was not lost again since."""
     interval: int
 
 
@@ -115,8 +101,8 @@ class Evidence:
 
     def __init__(self, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that a proof needs at least."""
+        # The most that one report interval can add to a log ratio.
         self.gain_max = _GAIN_MAX_BY_INTERVALS[intervals_min]
-        """The most that one report interval can add to a log ratio."""
         self.log_ratios = [0.0] * len(TIMES_WORSE)
         self.peaks = [_Peak(gain=0.0, interval=0)] * len(TIMES_WORSE)
         self.begin_interval(0)
@@ -172,8 +158,7 @@ def _log_likelihood_ratio(bad_new: float, bad_old: float, chance: float, times: 
     return bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
 
 
-TenantEvidence = Sequence[Evidence]
-"""The evidence of each of a tenant's reporters."""
+TenantEvidence = Sequence[Evidence]  # One for each of a tenant's reporters.
 
 
 def strength_of(tenants: Sequence[TenantEvidence]) -> float:
@@ -251,14 +236,11 @@ class ColdCalls:
 
     def __init__(self) -> None:
         self.calls = 0
-        self.old_calls = 0
-        """The number of calls to the old version from which the reference was computed."""
-        self.log_sum = 0.0
-        """The sum of the logarithms of the slowdowns."""
-        self.log_squares = 0.0
-        """The sum of the squares of those logarithms, for the variance."""
+        self.old_calls = 0  # The calls to the old version from which the reference was computed.
+        self.log_sum = 0.0  # The sum of the logarithms of the slowdowns.
+        self.log_squares = 0.0  # The sum of the squares of those logarithms, for the variance.
+        # The latest report intervals in which the calls were slower than a cold start explains.
         self.slow_intervals = set[int]()
-        """The latest report intervals in which the calls were slower than a cold start explains."""
 
     def add(
         self, latency: Mapping[int, int], reference_bucket: float, old_calls: int, interval: int
@@ -331,8 +313,8 @@ class Failures:
     errors: int = 0
     old_calls: int = 0
     old_errors: int = 0
+    # The canary's errors during *outages*, in which the old version failed most of its calls.
     outage_errors: int = 0
-    """The canary's errors during *outages*, in which the old version failed most of its calls."""
 
     def __add__(self, other: Failures) -> Failures:
         return Failures(

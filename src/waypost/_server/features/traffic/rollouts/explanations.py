@@ -26,8 +26,8 @@ _SUSPICIONS: Final[dict[Signal, str]] = {
     "client_errors": "may return more client errors than the old version",
     "redirects": "may redirect more calls than the old version",
 }
+# A status shows an unsuspected figure if it is this many times the old version's rate.
 _NOTABLE_RATIO: Final = 1.25
-"""How many times the old version's rate a figure must be for a status to show it unsuspected."""
 
 
 def describe(signal: Signal, version: str, new: Sums, old: Sums) -> str:

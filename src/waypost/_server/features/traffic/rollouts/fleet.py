@@ -10,23 +10,18 @@ from waypost._base.protocol.routing.offers import Candidate, Offers, candidate_o
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import InstanceId, Record, is_resolvable
 
+# Within this time, a new instance counts as the restart of one that has left cleanly. Supervisors
+# restart a program sooner, and autoscalers wait longer before they reverse a decision.
 REPLACED_MS: Final = 30_000
-"""The time within which a new instance counts as the restart of one that has left cleanly.
-
-Supervisors restart a program sooner, and autoscalers wait longer before they reverse a decision.
-"""
+# Within this time, a new instance counts as the restart of one that went silent. Kubernetes delays
+# a restart by up to five minutes.
 RESTARTED_MS: Final = 360_000
-"""The time within which a new instance counts as the restart of one that went silent.
-
-Kubernetes delays a restart by up to five minutes.
-"""
+# The zone of calls that may have gone to any of several zones. No real zone has this name.
 _UNKNOWN_ZONE: Final = "\1"
-"""The zone of calls that may have gone to any of several zones. No real zone has this name."""
 
-RESTARTS_MAX: Final = 3
-"""The restarts that fail a version. One or two can be the fault of a machine."""
+RESTARTS_MAX: Final = 3  # This many fail a version. One or two can be the fault of a machine.
+# The restarts per instance that fail a large fleet, which always has some restarts.
 RESTARTED_SHARE_MAX: Final = 0.25
-"""The restarts per instance that fail a large fleet, which always has some restarts."""
 
 
 class _Process(NamedTuple):
@@ -58,16 +53,13 @@ class Fleet:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.members: dict[InstanceId, _Member] = {}
-        self.running = Counter[str]()
-        """The number of resolvable instances of each version that runs."""
-        self.healthy = Counter[str]()
-        """The number of those instances that are not suspect."""
-        self._arrivals: dict[str, int] = {}
-        """The lowest incarnation of each running version."""
+        self.running = Counter[str]()  # The resolvable instances of each version that runs.
+        self.healthy = Counter[str]()  # Those of them that are not suspect.
+        self._arrivals: dict[str, int] = {}  # The lowest incarnation of each running version.
+        # The resolvable instances by kind, from which `Offers` computes shares.
         self._candidates = Counter[Candidate]()
-        """The number of resolvable instances by kind, from which ``Offers`` computes shares."""
+        # The zones of each version's resolvable instances.
         self._zones = defaultdict[str, set[str]](set)
-        """The zones of each version's resolvable instances."""
         self.add(records)
 
     def add(self, records: Iterable[Record]) -> None:
@@ -122,16 +114,12 @@ class Restarts:
 
     def __init__(self, includes: Callable[[str], bool]) -> None:
         self._includes = includes
-        self._healthy = set[_Process]()
-        """The processes that were healthy in the latest fleet."""
+        self._healthy = set[_Process]()  # As of the latest fleet.
+        # For each process that has left, the deadline for a new one to count as its restart.
         self._missing: dict[_Process, int] = {}
-        """For each process that has left, the deadline for a new one to count as its restart."""
-        self._crashed = set[_Process]()
-        """The instances that have crashed, for as long as a fleet may still list them."""
-        self.count = 0
-        """The number of crashes, failed checks and replacements so far."""
-        self.instances = 1
-        """The highest number of healthy instances so far."""
+        self._crashed = set[_Process]()  # Kept for as long as a fleet may still list them.
+        self.count = 0  # The crashes, failed checks and replacements so far.
+        self.instances = 1  # The highest number of healthy instances so far.
 
     def note_crash(self, last: Record) -> None:
         """Count a crash that a provider has reported, even if no fleet has listed the instance."""
@@ -220,8 +208,7 @@ class RestartComparison:
     def __init__(self, rule: RoutingRule, new_version: str) -> None:
         self.new = Restarts(lambda version: version == new_version)
         self.old = Restarts(rule.accepts)
-        self.count_when_healthy = 0
-        """The canary's number of restarts when it last had a healthy instance."""
+        self.count_when_healthy = 0  # The canary's restarts when it last had a healthy instance.
 
     @property
     def is_fault(self) -> bool:

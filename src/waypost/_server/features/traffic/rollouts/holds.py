@@ -8,23 +8,20 @@ from typing import Final
 
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
+# The default hold of each step but the last. Every caller reports twice in this time.
 SHORT_STEP_MS: Final = 10_000
-"""The default hold of each step but the last. Every caller reports twice in this time."""
+# The default hold of the last step. At one call a second, the canary gets about 40 calls in it.
 LAST_STEP_MS: Final = 80_000
-"""The default hold of the last step. At one call a second, the canary gets about 40 calls in it."""
+# The default hold under an external check, whose metrics need time to show a step's effect.
 CHECKED_STEP_MS: Final = 55_000
-"""The default hold under an external check, whose metrics need time to show a step's effect."""
+# After this time without a call, a service counts as silent, and is unlikely to get calls soon.
 SILENCE_MS: Final = 60_000
-"""The time without a call after which a service counts as silent, and is unlikely to get calls
-soon."""
+# The default sum of all holds of a silent service. An early crash still shows in this time.
 SILENT_CANARY_MS: Final = 30_000
-"""The default sum of all holds of a silent service. An early crash still shows in this time."""
+# The default time for which a canary stays on trial if one of its instances has restarted. One
+# restart does not fail a version, but three can. An instance that crashes every minute or so has
+# ample time to reach that number.
 RESTARTED_CANARY_MS: Final = 330_000
-"""The default time for which a canary stays on trial if one of its instances has restarted.
-
-One restart does not fail a version, but three can. An instance that crashes every minute or so has
-ample time to reach that number.
-"""
 
 
 def hold_of(plan: RolloutPlan, step: int, *, is_silent: bool = False) -> int:

@@ -20,21 +20,21 @@ from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
 from waypost.model import Record
 
+# The most time that one decision accounts for. In a longer gap, the node has observed nothing.
 TICK_MS_MAX: Final = 3_000
-"""The most time that one decision accounts for. In a longer gap, the node has observed nothing."""
 
+# After this time, every active consumer has reported, even if a report was delayed.
 _HEARD_ALL_MS: Final = round(2 * REPORT_S * 1000) + TICK_MS_MAX
-"""The time after which every active consumer has reported, even if a report was delayed."""
 
 
 class _CanaryShare:
     def __init__(self, rollout: Rollout) -> None:
         self._version = rollout.version
+        # The most healthy old instances so far. An autoscaler may add some beside the canary.
         self._old_instances_max = rollout.old_instances
-        """The most healthy old instances so far. An autoscaler may add some beside the canary."""
         self._percent = 0.0
+        # Until this time, reports can include calls from before a rise of the share.
         self._rising_until_ms = 0
-        """The time until which reports can include calls from before a rise of the share."""
 
     def update(self, rule: RoutingRule, fleet: Fleet, now_ms: int) -> None:
         """Compute the share that results from the current rule and instances."""
@@ -108,12 +108,9 @@ class _Calls:
 class _CheckResults:
     """The latest results of the plan's external check, which is a webhook."""
 
-    failures: int = 0
-    """The number of consecutive failures."""
-    failure: str = ""
-    """The reason why the latest call failed, or "" if it passed."""
-    has_passed: bool = False
-    """Whether the latest call has passed, and belongs to the current step."""
+    failures: int = 0  # In a row.
+    failure: str = ""  # Why the latest call failed, or "" if it passed.
+    has_passed: bool = False  # Whether the latest call has passed, and belongs to the current step.
 
 
 class Progress:
@@ -141,23 +138,20 @@ class Progress:
         self.rule = rule
         self.rollout = rollout
         self._may_operate = may_operate
-        self._counts_from_ms = min(rollout.since_ms, now_ms)
-        """The cluster time from which calls count."""
+        self._counts_from_ms = min(rollout.since_ms, now_ms)  # In cluster time.
 
         # If the rollout is past its first step, assume that each earlier step took its least time.
         earlier_steps_ms = holds.holds_before(rollout.plan, rollout.step)
         self.began_at_ms = now_ms
+        # The time of the latest decision, which serves as the current time until the next one.
         self.decided_at_ms = now_ms
-        """The time of the latest decision, which serves as the current time until the next one."""
+        # The latest time at which the service may have had a call.
         self.called_at_ms = now_ms - silence_ms
-        """The latest time at which the service may have had a call."""
 
+        # The time for which the canary has had a healthy instance.
         self.healthy_ms = earlier_steps_ms
-        """The time for which the canary has had a healthy instance."""
-        self.step_ms = 0
-        """The part of that time that belongs to the current step of the rollout."""
-        self.unhealthy_ms = 0
-        """The time since the canary last had a healthy instance."""
+        self.step_ms = 0  # The part of that time that belongs to the current step of the rollout.
+        self.unhealthy_ms = 0  # The time since the canary last had a healthy instance.
         self.fleet = Fleet()
         self.share = _CanaryShare(rollout)
         self.restarts = RestartComparison(rule, rollout.version)
@@ -168,8 +162,8 @@ class Progress:
         self.witnesses = Witnesses(rollout.plan)
         self.new_calls = _Calls()
         self.old_calls = _Calls()
+        # Whether a consumer that is not a witness has reported calls.
         self.has_ignored_reports = False
-        """Whether a consumer that is not a witness has reported calls."""
 
     @property
     def is_healthy(self) -> bool:

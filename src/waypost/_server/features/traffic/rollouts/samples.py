@@ -15,17 +15,15 @@ from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic.rollouts.fleet import Fleet
 from waypost.model import InstanceId
 
+# A new instance is cold for this many calls. Lazy setup and small caches need fewer.
 COLD_CALLS: Final = 100
-"""The number of calls for which a new instance is cold. Lazy setup and small caches need fewer."""
+# The consumer's zone in the path of a provider's report, which covers all its consumers.
 _ANY_CONSUMER_ZONE: Final = ""
-"""The consumer's zone in the path of a provider's report, which covers all its consumers."""
-_UNNAMED: Final = ""
-"""The instance id in the rows of a reporter that names only the version."""
+_UNNAMED: Final = ""  # The instance id in the rows of a reporter that names only the version.
 
-Path = tuple[str, str]
-"""The zones of a consumer and of the instance that it calls."""
+Path = tuple[str, str]  # The zones of a consumer and of the instance that it calls.
+# Whether an instance is in the plan's warm-up, has served few calls, or has served many.
 Warmth = Literal["ignored", "cold", "warm"]
-"""Whether an instance is in the plan's warm-up, has served few calls, or has served many."""
 
 
 class PageLoads:
@@ -44,11 +42,9 @@ class PageLoads:
 
     def __init__(self, new_version: str) -> None:
         self._new_version = new_version
+        # The successes to be omitted, by identity and whether they are the canary's. A page may
+        # fail after its load was reported. A later success is then omitted instead.
         self._to_omit = Counter[tuple[str, bool]]()
-        """The successes to be omitted, by identity and whether they are the canary's.
-
-        A page may fail after its load was reported. A later success is then omitted instead.
-        """
 
     def as_calls(self, identity: str, rows: Sequence[InstanceCounts]) -> list[InstanceCounts]:
         """Return the rows of a report that a rollout compares, without changing the report."""
@@ -90,12 +86,11 @@ class Sampler:
         assert rule.rollout is not None
         self._rollout = rule.rollout
         self._is_old = rule.accepts
+        # The time of each new instance's first report. Unnamed instances share `_UNNAMED`.
         self._first_ms: dict[InstanceId, int] = {}
-        """The time of each new instance's first report. Unnamed instances share ``_UNNAMED``."""
+        # The calls to each new instance, as consumers report them.
         self._called = Counter[InstanceId]()
-        """The number of calls to each new instance that consumers have reported."""
-        self._served = Counter[InstanceId]()
-        """The number of calls to each new instance that providers have reported."""
+        self._served = Counter[InstanceId]()  # The same, as providers report them.
 
     def retain(self, fleet: Fleet, started: Collection[InstanceId]) -> None:
         """Forget the instances that have left or restarted."""

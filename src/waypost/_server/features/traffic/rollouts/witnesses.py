@@ -40,18 +40,13 @@ from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 
-Tenant = Sequence[Comparison]
-"""The comparisons of one tenant, which has one for each of its identities."""
+Tenant = Sequence[Comparison]  # A tenant has one comparison for each of its identities.
 
-PROVIDERS: Final = "(providers)"
-"""The name of the providers as a witness. No identity can have this name."""
+PROVIDERS: Final = "(providers)"  # Their name as a witness. No identity can have this name.
+# The identities with their own comparison, which bounds the work. The further identities of a trust
+# rule share one, and so do all further static identities.
 IDENTITIES_MAX: Final = 128
-"""The number of identities with their own comparison, which bounds the work.
-
-The further identities of a trust rule share one, and so do all further static identities.
-"""
-_OTHERS: Final = "(others)"
-"""The tenant that stands for all static identities beyond ``IDENTITIES_MAX``."""
+_OTHERS: Final = "(others)"  # The tenant of all static identities beyond `IDENTITIES_MAX`.
 
 
 def _suspected_signals(comparisons: Sequence[Comparison]) -> list[Signal]:
@@ -111,8 +106,7 @@ class _Finding(NamedTuple):
     """Evidence that the new version is worse."""
 
     signal: Signal
-    witnesses: tuple[str, ...]
-    """The identities whose reports show the fault, beginning with the strongest."""
+    witnesses: tuple[str, ...]  # The identities whose reports show the fault, strongest first.
 
 
 class Witnesses:
@@ -120,19 +114,15 @@ class Witnesses:
 
     def __init__(self, plan: RolloutPlan) -> None:
         self._plan = plan
-        self.callers: dict[str, Comparison] = {}
-        """The comparisons by identity."""
-        self.tenants: dict[str, list[Comparison]] = {}
-        """The same comparisons by tenant."""
+        self.callers: dict[str, Comparison] = {}  # By identity.
+        self.tenants: dict[str, list[Comparison]] = {}  # The same comparisons by tenant.
         # The providers of the two versions report at different times, so an outage of both can make
         # one look worse in two report intervals. A proof from them therefore needs three.
         self.providers = Comparison(plan, intervals_min=3)
-        self._interval = 0
-        """The number of the report interval in which ``update`` was last called."""
+        self._interval = 0  # The report interval in which `update` was last called.
+        # Whether a caller has reported the duration of a call to the canary.
         self._has_timing_callers = False
-        """Whether a caller has reported the duration of a call to the canary."""
-        self.finding: _Finding | None = None
-        """The proof of a fault, if there is one."""
+        self.finding: _Finding | None = None  # The proof of a fault, if there is one.
 
     def add(self, name: str, samples: Sequence[Sample]) -> None:
         """Add the report of an identity, or of ``PROVIDERS``."""
