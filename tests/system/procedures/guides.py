@@ -19,7 +19,7 @@ GUIDES = tuple(
 )
 """The pages on which every section needs a test."""
 PAGES = (*GUIDES, "docs/reference/runbook.md")
-_QUOTED = (*PAGES, "docs/how-to/rollouts.md")
+_QUOTED = (*PAGES, "docs/how-to/rollouts.md", "docs/how-to/drain.md")
 """The pages whose commands a procedure may run."""
 DATA_DIR = "/var/lib/waypost/data"
 _FENCE = re.compile(r"^```(\w+)[^\n]*\n(.*?)^```", re.MULTILINE | re.DOTALL)
