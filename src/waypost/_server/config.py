@@ -13,62 +13,48 @@ from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.settings import KEYS_BYTES_MAX
 
+# The three default ports match Consul's, so existing firewall rules keep working.
 NATIVE_PORT: Final = 8300
 HTTP_PORT: Final = 8500
 HTTPS_PORT: Final = 8501
-"""The three default ports match Consul's, so existing firewall rules keep working."""
+
+# The APIs of the core that `ServerConfig.without` can disable.
 OPTIONAL_APIS: Final[tuple[str, ...]] = ("dns", "prometheus")
-"""The APIs of the core that ``ServerConfig.without`` can disable."""
 
 
 class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a server. A port of 0 picks a free port, and None disables the listener."""
 
     node: NodeConfig = msgspec.field(default_factory=NodeConfig)
-    """The node's name, storage and cluster."""
 
-    host: str = "127.0.0.1"
-    """The address that all listeners bind to."""
+    host: str = "127.0.0.1"  # All listeners bind to this address.
     native_port: int = NATIVE_PORT
     http_port: int | None = HTTP_PORT
     dns_port: int | None = None
-    apis: tuple[str, ...] = ()
-    """The extensions whose APIs to serve, from ``waypost._base.extensions.apis``."""
-    api_options: Mapping[str, Any] = {}
-    """The values of the extensions' own options, by the names of their parameters."""
-    without: Collection[str] = ()
-    """The APIs to disable, from ``OPTIONAL_APIS``."""
+    apis: tuple[str, ...] = ()  # The extensions to serve, from `waypost._base.extensions.apis`.
+    api_options: Mapping[str, Any] = {}  # The extensions' own options, by parameter name.
+    without: Collection[str] = ()  # The APIs to disable, from `OPTIONAL_APIS`.
 
-    https_port: int | None = None
-    """The HTTPS port. If None, ``effective_https_port`` chooses the default."""
+    https_port: int | None = None  # If None, `effective_https_port` chooses the default.
+    # The paths of a certificate and its private key. If None, a secured registry generates one.
     tls_files: tuple[str, str] | None = None
-    """The paths of a TLS certificate and its private key.
-
-    If None, a secured registry generates a certificate.
-    """
+    # Additional host names to accept in HTTP requests and to list in the certificate.
     public_names: Collection[str] = ()
-    """Additional host names to accept in HTTP requests and to list in the certificate."""
-    proxy_from: Collection[str] | None = None
-    """The networks of trusted reverse proxies."""
+    proxy_from: Collection[str] | None = None  # The networks of trusted reverse proxies.
 
-    datacenter: str = "dc1"
-    """The name of the site (data center) that this server belongs to."""
-    sites: Mapping[str, str] = {}
-    """The connection string of each remote site, by site name."""
+    datacenter: str = "dc1"  # The name of this server's site.
+    sites: Mapping[str, str] = {}  # The connection string of each remote site, by name.
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
+    # How long a silent instance is kept if its service cannot do without it.
     silent_hold_ms: int = HOLD_MS
-    """How long a silent instance is kept if its service cannot do without it."""
-    keys_bytes_max: int = KEYS_BYTES_MAX
-    """The maximum total size of the key-value store."""
+    keys_bytes_max: int = KEYS_BYTES_MAX  # The total size of the key-value store.
     limits: Limits = msgspec.field(default_factory=Limits)
+    # The networks that health checks may connect to, or None for the default.
     check_allow: Collection[str] | None = None
-    """The networks that health checks may connect to, or None for the default."""
-    check_scripts: bool = False
-    """Whether health checks may run scripts on this node."""
+    check_scripts: bool = False  # Whether health checks may run scripts on this node.
+    # The identities, addresses and commands whose writes are refused.
     shut_out: tuple[str, ...] = ()
-    """The identities, addresses and commands whose writes the node refuses."""
-    backup_dir: Path | None = None
-    """The directory for scheduled backups, or None to save none."""
+    backup_dir: Path | None = None  # For scheduled backups, or None to save none.
     backup_every_s: float = 3600.0
 
     @property

@@ -50,15 +50,10 @@ class ListenerContext(msgspec.Struct, frozen=True):
     node: Node
     registry: NodeRegistry
     features: Features
-    port: NativePort
-    """The native-protocol port, which also holds the TLS handshake queue that all listeners share.
-    """
-    addresses: dict[str, str]
-    """The ``host:port`` of each open port, by name."""
-    extensions: Mapping[str, ExtensionListener]
-    """The listeners of the APIs that ``--with`` has enabled, by name."""
-    listeners: Sequence[Listener]
-    """The listeners that the server has started and not yet stopped."""
+    port: NativePort  # Also holds the TLS handshake queue that all listeners share.
+    addresses: dict[str, str]  # The `host:port` of each open port, by name.
+    extensions: Mapping[str, ExtensionListener]  # The APIs that `--with` has enabled, by name.
+    listeners: Sequence[Listener]  # Those that the server has started and not yet stopped.
 
     @property
     def advertised(self) -> str:

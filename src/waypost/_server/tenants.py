@@ -35,8 +35,7 @@ from typing import Final
 
 from waypost._base.protocol.access.trust_rules import rule_name_of
 
-_NO_TOKEN: Final = "*"
-"""The suffix of the accounts without a token, which is not a valid name for a trust rule."""
+_NO_TOKEN: Final = "*"  # The suffix of accounts without a token. No trust rule can have this name.
 
 
 def tenant_of(account: str) -> str:
@@ -115,8 +114,7 @@ class SharedLimit:
         self._capacity = capacity
         self._per_tenant = per_tenant
         self._by_tenant: dict[str, int] = {}
-        self._accounts: dict[str, dict[str, int]] = {}
-        """The units of each account, by tenant."""
+        self._accounts: dict[str, dict[str, int]] = {}  # The units of each account, by tenant.
         self.total = 0
 
     def held(self, account: str) -> int:
@@ -194,11 +192,9 @@ class FairQueue[T]:
     __slots__ = ("_tenants",)
 
     def __init__(self) -> None:
+        # The items by tenant and then by account. The innermost dict serves as an ordered set. On
+        # each level, the first key has the next turn. Empty accounts and tenants are removed.
         self._tenants = OrderedDict[str, OrderedDict[str, OrderedDict[T, None]]]()
-        """The items by tenant and then by account. The innermost dict serves as an ordered set.
-
-        On each level, the first key has the next turn. Empty accounts and tenants are removed.
-        """
 
     def __bool__(self) -> bool:
         return bool(self._tenants)

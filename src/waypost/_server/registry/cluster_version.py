@@ -52,8 +52,8 @@ class ClusterVersion:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._own = own_build()
+        # Refuses a command that would cut off clients. The access feature provides it.
         self.require_harmless: _ClientCheck | None = None
-        """Refuses a command that would cut off clients. The access feature provides it."""
 
     def builds(self) -> dict[str, Build]:
         """Return the build of this node and of every node that it is in contact with, by name."""

@@ -19,21 +19,16 @@ from waypost.errors import Invalid
 from waypost.model import ServiceName
 from waypost.model._limits import SERVICE_CHARS_MAX
 
+# How long a lookup or a call that has found no instance is remembered. This is longer than the 30
+# seconds within which most clients poll again, but short enough that a brief burst of lookups is
+# forgotten before an alert would fire.
 CALLED_S: Final = 45.0
-"""How long a lookup or a call that has found no instance is remembered.
 
-The time is longer than the 30 seconds within which most clients poll again. It is also short enough
-that a brief burst of lookups is forgotten before an alert would fire.
-"""
+# The most unknown names to remember. A flood of other names does not displace them.
 LOOKUPS_MAX: Final = 1_000
-"""The number of unknown names to remember. A flood of other names does not displace them."""
-SAMPLED_CONSUMERS_MAX: Final = 16
-"""The maximum number of consumers to sample per request.
 
-The limit keeps sampling cheap for services with many consumers.
-"""
-SAMPLE_BYTES_MAX: Final = 65_536
-"""The maximum size of one sample. The node stores a sample per watch, so this limits memory use."""
+SAMPLED_CONSUMERS_MAX: Final = 16  # Keeps a request cheap for a service with many consumers.
+SAMPLE_BYTES_MAX: Final = 65_536  # Limits memory, because the node stores a sample per watch.
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
 
@@ -79,10 +74,9 @@ class Consumer:
         self.account = account
         self.name = name
         self.request_sample = request_sample
-        self.is_requested = False
-        """Whether the node has asked for a sample that has not arrived yet."""
+        self.is_requested = False  # The node has asked for a sample that has not arrived yet.
+        # The latest sample, with the monotonic time at which it arrived.
         self.sample: tuple[float, Choice] | None = None
-        """The latest sample, with the monotonic time at which it arrived."""
 
     def on_sample(self, body: bytes) -> None:
         if len(body) > SAMPLE_BYTES_MAX:
@@ -102,8 +96,8 @@ class Consumers:
 
     def __init__(self) -> None:
         self.by_service: dict[ServiceName, dict[Consumer, None]] = {}
+        # The times of each account's first and latest lookup of a service.
         self._lookups: dict[tuple[ServiceName, str], tuple[float, float]] = {}
-        """The times of each account's first and latest lookup of a service."""
         self._shares = SharedLimit(LOOKUPS_MAX)
 
     def note_lookup(self, service: ServiceName, account: str) -> None:

@@ -29,13 +29,13 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     epoch: int
     durable: bool
     members: tuple[str, ...]
+    # The members' native addresses, or empty if there are no peers.
     addresses: tuple[str, ...] = ()
-    """The members' native-protocol addresses, or an empty tuple if the node has no peers."""
+    # A majority of the members has stored all entries of the previous epochs.
     released: bool = True
-    """Whether a majority of the members has stored all entries of the previous epochs."""
     is_disk_full: bool = False
+    # The nodes that an external log knows to be running, even if this node cannot reach them.
     running: frozenset[str] = frozenset()
-    """The nodes that an external log knows to be running, even if this node cannot reach them."""
 
 
 class Sink(Protocol):

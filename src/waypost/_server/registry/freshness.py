@@ -19,28 +19,19 @@ from waypost.errors import CutOff, ReadOnly, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.server")
 
-BARRIER_TIMEOUT_S: Final = 5.0
-"""The timeout for a linearizable read. It is long enough to span several elections."""
-RETRY_S: Final = 0.02
-"""The delay before retrying a failed read barrier. The delay avoids a busy loop during elections.
-"""
+BARRIER_TIMEOUT_S: Final = 5.0  # For a linearizable read. It spans several elections.
+RETRY_S: Final = 0.02  # The delay after a failed read barrier avoids a busy loop during elections.
 
+# The data age of a node that has never caught up with the cluster. It is the largest integer that
+# JSON parsers can represent exactly.
 AGE_UNKNOWN_MS: Final = 2**53 - 1
-"""The data age that a node reports if it has never caught up with the cluster.
 
-The value is the largest integer that JSON parsers can represent exactly.
-"""
+# After this time without a quorum, a node counts as cut off. A normal election takes less.
 CUT_OFF_MS: Final = 2_000
-"""The time without a quorum after which a node is considered cut off from the cluster.
 
-The value is longer than a normal election takes.
-"""
+# How long to wait for a quorum before raising `CutOff`. If the process was merely paused, this lets
+# the node read the queued peer messages and regain its quorum.
 MAJORITY_WAIT_S: Final = 0.5
-"""How long to wait for a quorum before raising ``CutOff``.
-
-If the process was merely paused, this delay lets the node read the queued peer messages and regain
-its quorum.
-"""
 
 
 class Freshness:
@@ -136,8 +127,7 @@ class ReadWaiter(Protocol):
         ...
 
 
-_Waiter = tuple[float, ReadWaiter]
-"""A pending read, as a tuple of its deadline in seconds and the object to notify."""
+_Waiter = tuple[float, ReadWaiter]  # A pending read, with its deadline in seconds.
 
 
 class LinearizableReads:
@@ -153,12 +143,10 @@ class LinearizableReads:
         self._request_id = 0  # The id of the current round, or 0 if there is none.
         self._current: list[_Waiter] = []  # The reads in the current round.
         self._next: list[_Waiter] = []  # The reads that wait for the next round.
-        self._starting: Timer | None = None
-        """The timer that starts the next round, or None if no start is scheduled."""
-        self._watchdog: Timer | None = None
-        """The timer that fails the reads whose deadline has passed."""
+        self._starting: Timer | None = None  # Starts the next round. None if no start is scheduled.
+        self._watchdog: Timer | None = None  # Fails the reads whose deadline has passed.
+        # From `refuse_all`. Every later read fails with it.
         self._failure: WaypostError | None = None
-        """The error from ``refuse_all``, with which every later read fails."""
 
     def barrier(self) -> asyncio.Future[None]:
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

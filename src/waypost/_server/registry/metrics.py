@@ -36,11 +36,9 @@ class Metric(msgspec.Struct, frozen=True, gc=False):
     name: str
     kind: Kind
     help: str
+    # The labels and value of each sample. A histogram lists the buckets and then the sum for each
+    # set of labels.
     samples: Samples
-    """The labels and value of each sample.
-
-    A histogram lists the buckets and then the sum for each set of labels.
-    """
 
 
 GROUPS: Final = {

@@ -42,12 +42,10 @@ from waypost.model import Attachment, Revision
 
 class Startup(NamedTuple):
     started_ns: int
-    waits_until_secured: bool = False
-    """Whether clients must wait until the registry is secured."""
+    waits_until_secured: bool = False  # Clients must wait until the registry is secured.
+    # This node creates or joins a new registry that must enable authentication first.
     bootstraps_secured: bool = False
-    """True if this node creates or joins a new registry that must enable authentication first."""
-    revision: Revision = 0
-    """The revision that the node recovered from its data directory."""
+    revision: Revision = 0  # As recovered from the data directory.
 
 
 _SECOND_NS: Final = 1_000_000_000
@@ -94,17 +92,14 @@ class Node:
         self.freshness = Freshness(name, clock)
         self.clients = Clients(clock())
 
+        # These run after an identity or the security mode changes.
         self.on_new_access: list[Callable[[], None]] = []
-        """Callbacks that run after an identity or the security mode changes."""
         self.on_tick: list[Callable[[], None]] = []
-        """Callbacks that run as part of the node's periodic work."""
-        self.on_second: list[Callable[[], None]] = []
-        """Callbacks for the periodic work that is not urgent. They run about once a second."""
+        self.on_second: list[Callable[[], None]] = []  # Periodic work that is not urgent.
         self._second_ends_ns = 0
+        # These run when the node begins to stop, while its peers are still connected.
         self.on_stop: list[Callable[[], None]] = []
-        """Callbacks that run when the node begins to stop, while its peers are still connected."""
-        self.peers: PeerNodes
-        """The other nodes. They depend on this node, so ``start`` receives them."""
+        self.peers: PeerNodes  # They depend on this node, so `start` receives them.
 
         self.liveness = Liveness(
             name,
@@ -117,21 +112,16 @@ class Node:
             hold_ms=self.settings.silent_hold_ms,
         )
         self.sessions = self.liveness.sessions
-        self.native_addresses: tuple[str, ...] = ()
-        """The native address of each cluster member, or empty for a single-node cluster."""
+        self.native_addresses: tuple[str, ...] = ()  # Of all members, or empty for a single node.
 
         self.admission = Admission()
-        self._engine: Engine | None = None
-        """The log engine, or None until ``start``."""
-        self._is_leaving = False
-        """Whether ``hand_over`` has begun. The node still serves, but is no longer ready."""
-        self.is_stopping = False
-        """Whether ``stop`` has begun. The node rejects new requests."""
+        self._engine: Engine | None = None  # None until `start`.
+        self._is_leaving = False  # `hand_over` has begun. The node serves, but is no longer ready.
+        self.is_stopping = False  # `stop` has begun. The node rejects new requests.
         self.keys = keys or NodeKeys("", name)
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
-        self._failure: WaypostError | None = None
-        """The error with which the log has failed permanently, if it has."""
+        self._failure: WaypostError | None = None  # Set once the log has failed permanently.
 
         # ``problems.guard`` calls a function, and reports its exception instead of raising it.
         self.ticker = Ticker(

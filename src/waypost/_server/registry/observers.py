@@ -20,20 +20,19 @@ from waypost.model import Revision, ServiceName
 
 CheckListener = Callable[[Revision, Sequence[ServiceName]], None]
 
+# How often the current revision is sent to all watchers that are up to date. With a recent
+# revision, a watcher can resume after a reconnect without downloading a full snapshot.
 BOOKMARK_NS: Final = 10_000_000_000
-"""How often the current revision is sent to all watchers that are up to date.
 
-With a recent revision, a watcher can resume after a reconnect without downloading a full snapshot.
-"""
+# How often failed observers are retried. Each attempt may cost a snapshot per watcher.
 REPAIR_NS: Final = 1_000_000_000
-"""How often failed observers are retried. Each attempt may cost a snapshot per watcher."""
-TRIM_NS: Final = 300_000_000_000
-"""How often the caches of parsed names are trimmed. Refilling them this rarely costs little."""
-_SPARE_NAMES: Final = 256
-"""The number of entries that a cache of parsed names may keep in addition to two per instance.
 
-The spare entries serve names that are not in the catalog, such as the addresses of clients.
-"""
+# How often the caches of parsed names are trimmed. Refilling them this rarely costs little.
+TRIM_NS: Final = 300_000_000_000
+
+# The entries that such a cache may keep in addition to two per instance. They serve names that are
+# not in the catalog, such as the addresses of clients.
+_SPARE_NAMES: Final = 256
 
 
 _Listener = Callable[[Collection[ServiceName]], None]
@@ -44,21 +43,21 @@ class Observers:
 
     def __init__(self, catalog: Catalog, problems: Problems, now_ns: int) -> None:
         self._catalog = catalog
+        # Calls a function and returns True, or reports its exception and returns False.
         self._guard = problems.guard
-        """Call a function and return True, or report its exception and return False."""
         self.responses = ResponseCache(catalog)
         self.roles = RoleIndex(catalog)
         self.watches = Watches(catalog, scheduler().run, problems.crashed)
         self.key_waits = KeyWaits()
         self.consumers = Consumers()
+        # These receive the names of changed services before the watchers are notified.
         self.on_services_changed: list[_Listener] = []
-        """Callbacks that receive the names of changed services before the watchers are notified."""
+        # These run when an entry changes a check or a node (see `ReadView`).
         self.on_checks_changed: list[CheckListener] = []
-        """Callbacks that run when an entry changes a check or a node (see ``ReadView``)."""
+        # These run after every log entry. They must be fast, because writes wait.
         self.on_applied: list[Callable[[Revision, Applied], None]] = []
-        """Callbacks that run after every log entry. They must be fast, because writes wait."""
+        # The names that each listener has failed to handle, which `tick` passes to it again.
         self._missed: dict[_Listener, set[ServiceName]] = {}
-        """The names that each listener has failed to handle, which ``tick`` passes to it again."""
         self._repaired_ns = now_ns
         self._bookmarked_ns = now_ns
         self._trimmed_ns = now_ns

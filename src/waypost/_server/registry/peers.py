@@ -21,11 +21,9 @@ _IN_MEMORY: Final = (
     "This node runs in memory, so other nodes cannot join it. Start it with --data-dir."
 )
 
+# How often the nodes compare their client counts. Redirected clients normally reconnect within this
+# interval, so the next comparison includes them.
 REBALANCE_NS: Final = 1_000_000_000
-"""How often the nodes compare their client counts in order to rebalance connections.
-
-Redirected clients normally reconnect within this interval, so the next comparison includes them.
-"""
 
 
 class LogPeers(Protocol):
@@ -75,8 +73,8 @@ class PeerSecurity(Protocol):
         ...
 
 
+# Handles another node's message, and returns the response.
 Receiver = Callable[[bytes], Awaitable[bytes]]
-"""A function that handles a message from another node, and returns the response."""
 
 
 class Channel(Protocol):
@@ -287,14 +285,12 @@ class Clients:
     """The connection count of a node, and the callbacks that redirect clients to other nodes."""
 
     def __init__(self, now_ns: int) -> None:
-        self.connections = 0
-        """The number of open native connections."""
+        self.connections = 0  # The open native connections.
+        # Clients should use these besides the members.
         self.learner_addresses: tuple[str, ...] = ()
-        """The addresses of the learners that clients should use besides the members."""
-        self.on_move: list[Callable[[], None]] = []
-        """Callbacks that redirect all clients to another node."""
+        self.on_move: list[Callable[[], None]] = []  # These redirect all clients to another node.
+        # These receive a list of addresses, and redirect one client to each.
         self.on_rebalance: list[Callable[[list[str]], None]] = []
-        """Callbacks that receive a list of addresses and redirect one client to each address."""
         self._rebalanced_ns = now_ns
 
     def connected(self) -> None:

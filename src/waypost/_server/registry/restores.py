@@ -20,14 +20,14 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 from waypost.model import is_resolvable
 
+# For this long after a restore, lookups fail instead of returning only unconfirmed instances.
+# Python providers and agents return within this time. A longer one would lock out new consumers of
+# a service whose providers renew rarely.
 RETURN_MS: Final = 10_000
-"""How long after a restore lookups fail instead of returning only unconfirmed instances.
 
-Python providers and agents return within this time. A longer one would lock out new consumers of a
-service whose providers renew rarely.
-"""
+# How long `Restore.recorded` waits for `MarkRestored`, which delays the start of a node.
 MARK_WAIT_S: Final = 5.0
-"""How long ``Restore.recorded`` waits for ``MarkRestored``, which delays the start of a node."""
+
 PENDING: Final = "The registry was restored, and has not written its first entry yet."
 RECENT: Final = (
     "The registry was just restored, and is waiting for providers to return. Try again in a few "
@@ -41,8 +41,7 @@ class Restore:
     def __init__(self, writes: WriteQueue, clock: Callable[[], int]) -> None:
         self._writes = writes
         self._clock = clock
-        self._cluster = ""
-        """The registry's id if it results from a restore, and otherwise empty."""
+        self._cluster = ""  # The registry's id if it results from a restore, and otherwise empty.
         self._is_proposing = False
         self._has_completed = asyncio.Event()
 

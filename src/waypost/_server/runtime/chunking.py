@@ -14,17 +14,20 @@ from typing import Any, Final
 from waypost._server.catalog.rows import Row
 from waypost._server.runtime.scheduler import Priority, Wakeup, scheduler
 
+# The target size of a response chunk, which matches asyncio's default write buffer limit.
 CHUNK_BYTES: Final = 65_536
-"""The target size of a response chunk. It matches asyncio's default write buffer limit."""
-_SORTED_AT_ONCE: Final = 4_096
-"""The number of items to sort at a time. Sorting this many items takes about one slice."""
+
+_SORTED_AT_ONCE: Final = 4_096  # Sorting this many items takes about one slice.
+
+# The number and the total size of rows that the slowest API renders in about 25 ms.
 _LARGE_ROWS: Final = 1_000
 _LARGE_BYTES: Final = 256 << 10
-"""The number and the total size of rows that the slowest API renders in about 25 ms."""
+
+# The rows of one step. At this size, a step's overhead is negligible.
 _BATCH_BYTES: Final = 16 << 10
-"""The total size of the rows in one step, which makes the overhead of a step negligible."""
+
+# A computation that yields wherever it may be paused, and returns its result.
 type Steps[T] = Generator[None, None, T]
-"""A computation that yields wherever it may be paused, and returns its result."""
 
 
 def at_once[T](steps: Steps[T]) -> T:

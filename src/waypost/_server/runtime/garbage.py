@@ -24,41 +24,37 @@ from typing import Final, NamedTuple
 
 from waypost._server.runtime.scheduler import scheduler
 
+# The CPU time between collections of the young generations. Collecting objects takes less time than
+# creating them, so the interval bounds the pause.
 YOUNG_S: Final = 0.025
-"""The CPU time between collections of the young generations.
 
-Collecting objects takes less time than creating them, so the interval bounds the pause.
-"""
+# The minimum interval between expensive full collections on a heap that grows slowly. Closed
+# connections leave reference cycles behind. Without these collections, a node with short-lived
+# clients would grow for hours, until its heap had doubled.
 FULL_S: Final = 300.0
-"""The minimum interval between expensive full collections on a heap that grows slowly.
 
-Closed connections leave reference cycles behind. Without these collections, a node with short-lived
-clients would grow for hours, until its heap had doubled.
-"""
+# For automatic collections, which only matter in one long callback.
 _YOUNG_THRESHOLD: Final = 10_000
-"""The threshold for automatic collections, which only matters during one long callback."""
-_NEVER: Final = 2**31 - 1
-"""The highest possible threshold, which disables automatic full collections."""
-_CHECK_EVERY: Final = 5
-"""The minimum number of young collections between two checks of the heap's size."""
+
+_NEVER: Final = 2**31 - 1  # The highest threshold, which disables automatic full collections.
+_CHECK_EVERY: Final = 5  # The fewest young collections between two checks of the heap's size.
+
+# The least time between two such checks. A check can end in a cheap full collection, so this limits
+# those to 1% of the time.
 _CHECK_S: Final = 2.5
-"""The minimum time between two checks of the heap's size.
 
-A check can end in a cheap full collection, so this limits those to 1% of the time.
-"""
-_CHEAP_S: Final = 0.02
-"""The expected pause below which a full collection counts as cheap."""
-_BLOCK_S: Final = 0.3e-6
-"""The time that a full collection takes for each new memory block, on a slow machine."""
+_CHEAP_S: Final = 0.02  # A full collection is cheap if its expected pause is shorter.
+_BLOCK_S: Final = 0.3e-6  # A full collection's time for each new memory block, on a slow machine.
+
+# After less growth than this (about 500 KB), a full collection cannot free much.
 _GROWTH_BLOCKS: Final = 5_000
-"""The growth of the heap below which a full collection cannot free much. It is about 500 KB."""
-_PEAK_CHECKS: Final = 60
-"""The number of measurements over which the peak number of connections is taken.
 
-Requests can briefly outlive their connection, so the current number would be too low.
-"""
+# The number of measurements over which the peak number of connections is taken. Requests can
+# briefly outlive their connection, so the current number would be too low.
+_PEAK_CHECKS: Final = 60
+
+# A generous estimate of the memory blocks of one connection with a request in progress.
 _CONNECTION_BLOCKS: Final = 400
-"""A generous estimate of the memory blocks of one connection with a request in progress."""
 
 
 def tune_gc() -> None:
@@ -92,8 +88,7 @@ def is_full_collection_due(
 
 class _FullCollection(NamedTuple):
     blocks_left: int
-    cpu_s: float
-    """The CPU time that the collection took."""
+    cpu_s: float  # The CPU time that the collection took.
     ended_at_s: float
 
 
@@ -103,8 +98,8 @@ class Collector:
     def __init__(self, connections: Callable[[], int]) -> None:
         """``connections`` returns the number of open connections."""
         self._connections = connections
+        # At each recent check of the heap.
         self._connection_counts = deque[int](maxlen=_PEAK_CHECKS)
-        """The number of open connections at each recent check of the heap."""
         self._young_collected_at_cpu_s = thread_time()
         self._young_collections_since_check = 0
         self._heap_checked_at_s = monotonic()

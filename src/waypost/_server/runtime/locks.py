@@ -13,8 +13,8 @@ class KeyLocks:
     """A lock for each key. Unlike an ``asyncio.Lock`` per key, a free lock costs almost nothing."""
 
     def __init__(self) -> None:
+        # The waiters for each locked key, or None if no task has had to wait for it yet.
         self._waiting: dict[Hashable, deque[asyncio.Future[None]] | None] = {}
-        """The waiters for each locked key, or None if no task has had to wait for it yet."""
 
     async def run(
         self,

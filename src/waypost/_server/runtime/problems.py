@@ -31,26 +31,27 @@ from waypost.model._names import command_argument
 
 log = logging.getLogger("waypost.server")
 
+# Returns the current problems of one component. It must be cheap to call.
 Finder = Callable[[], Iterable[NodeProblem]]
-"""A function that returns the current problems of one component. It must be cheap to call."""
-Shows = Callable[[str], bool]
-"""A function that returns True if the reader of the problems may see a service."""
+
+Shows = Callable[[str], bool]  # Whether the reader of the problems may see a service.
+
+# A finder that also receives whether the reader may see private problems.
 FilteredFinder = Callable[[Shows, bool], Iterable[NodeProblem]]
-"""A finder that also receives whether the reader may see private problems."""
 
+# How often the list is checked for changes to log. After a change, half of that time applies. A
+# problem is logged once two consecutive checks have found it, so a normal election is not logged.
 LOG_EVERY_NS: Final = 1_000_000_000
-"""How often the list is checked for changes to log. After a change, half of that time applies.
 
-A problem is logged once two consecutive checks have found it, so a normal election is not logged.
-"""
+# A node logs no problems for this long, because its peers may still be starting too.
 STARTING_NS: Final = 3_000_000_000
-"""How long a node waits before it logs problems, because its peers may still be starting too."""
-NAMES_MAX: Final = 5
-"""The maximum number of names in a message, which keeps the message on a few lines."""
-RECENT_MAX: Final = 200
-"""The number of logged events that are retained. It covers several outages in little memory."""
+
+NAMES_MAX: Final = 5  # Keeps a message on a few lines.
+RECENT_MAX: Final = 200  # This many logged events cover several outages in little memory.
+
+# The minimum time between the tracebacks of a component, which may fail at every write.
 CRASH_LOG_EVERY_S: Final = 60.0
-"""The minimum time between the tracebacks of a component, which may fail at every write."""
+
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
 _SELF_CHECK: Final = "self-check"
 # The subject of these kinds is a cause, which can change while the problem lasts.
@@ -141,24 +142,20 @@ class Problems:
 
     def __init__(self, now_ns: int) -> None:
         self._readiness: list[Finder] = []
+        # The problem of each component that has raised an unexpected exception, by name.
         self.crashes: dict[str, NodeProblem] = {}
-        """The problem of each component that has raised an unexpected exception, by name."""
         self._crash_log = LogLimit(1, CRASH_LOG_EVERY_S)
         self._public: list[Finder] = [self.crashes.values]
         self._private: list[Finder] = []
         self._filtered: list[FilteredFinder] = []
         self.common_cause: Callable[[], CommonCause | None] = lambda: None
 
-        self._log_at_ns = now_ns + STARTING_NS
-        """The time of the next check for problems to log."""
-        self._seen: set[_Key] = set()
-        """The problems that the previous check found."""
-        self._logged: set[_Key] = set()
-        """The current problems whose messages have been logged."""
+        self._log_at_ns = now_ns + STARTING_NS  # The time of the next check for problems to log.
+        self._seen: set[_Key] = set()  # The problems that the previous check found.
+        self._logged: set[_Key] = set()  # The current problems whose messages have been logged.
+        # The problems whose beginning has been logged, but not yet their end.
         self._open: dict[_Trouble, NodeProblem] = {}
-        """The problems whose beginning has been logged, but not yet their end."""
-        self._gone: set[_Trouble] = set()
-        """The open problems of which the previous check found no sign."""
+        self._gone: set[_Trouble] = set()  # The open ones that the previous check did not find.
         self._recent: deque[_LoggedEvent] = deque(maxlen=RECENT_MAX)
 
     def add(self, finder: Finder, *, is_private: bool = False) -> None:

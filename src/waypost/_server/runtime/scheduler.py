@@ -23,26 +23,23 @@ from weakref import WeakKeyDictionary
 from waypost._server.runtime.problems import report_to_loop
 from waypost._server.tenants import FairQueue
 
+# A stall is reported for at least this long, which covers the usual scrape intervals.
 STALL_WINDOW_S: Final = 60.0
-"""The minimum time for which a stall is reported. It covers the usual scrape intervals."""
 
+# A write needs several iterations on each node, so an iteration must be much shorter than the
+# heartbeat interval. Slices are measured in CPU time, so a busy machine does not cause short work
+# to be split.
 TIME_SLICE_S: Final = 0.002
-"""The length of a slice.
 
-A write needs several iterations on each node, so an iteration must be much shorter than the
-heartbeat interval. Slices are measured in CPU time, so a busy machine does not cause short work to
-be split.
-"""
+# The most queued callbacks, or steps in `Scheduler.run`, per slice. uvloop postpones writing to a
+# socket and closing it, so the slice does not include their cost. This many of them take a few
+# milliseconds.
 _STEPS_MAX: Final = 256
-"""The maximum number of queued callbacks, or of steps in ``Scheduler.run``, per slice.
-
-uvloop postpones writing to a socket and closing it, so the slice does not include their cost. This
-many of them take a few milliseconds.
-"""
 
 Callback = Callable[[], object]
+
+# The account that the current task's time slices and outgoing connections count toward.
 ACCOUNT: Final = ContextVar("account", default="")
-"""The account that the current task's time slices and outgoing connections count toward."""
 
 
 class StallMeter:
@@ -52,15 +49,13 @@ class StallMeter:
     """
 
     def __init__(self) -> None:
+        # The thread's CPU time at the last measurement, or None before the first one.
         self._measured_cpu_s: float | None = None
-        """The thread's CPU time at the last measurement, or None before the first one."""
-        self._stall_s = 0.0
-        """The longest iteration in the current window of ``STALL_WINDOW_S``."""
-        self._previous_stall_s = 0.0
-        """The longest iteration in the previous window."""
+        self._stall_s = 0.0  # The longest iteration in the current window of `STALL_WINDOW_S`.
+        self._previous_stall_s = 0.0  # The longest one in the previous window.
         self._window_end_s = 0.0
+        # Receives the thread's CPU time, and runs often while the event loop is busy.
         self.on_measured: Callable[[float], None] | None = None
-        """A callback for the thread's CPU time, which runs often while the event loop is busy."""
 
     @property
     def longest_s(self) -> float:
@@ -91,12 +86,9 @@ class StallMeter:
 class Priority(IntEnum):
     """The queues of a scheduler."""
 
-    URGENT = 0
-    """Requests that may renew a lease or test whether the node is alive."""
-    INPUT = 1
-    """Other requests that have not been started yet, and disconnections."""
-    BULK = 2
-    """The delivery of changes to many clients, woken waiters and long responses."""
+    URGENT = 0  # Requests that may renew a lease or test whether the node is alive.
+    INPUT = 1  # Other requests that have not been started yet, and disconnections.
+    BULK = 2  # The delivery of changes to many clients, woken waiters and long responses.
 
 
 class Scheduler:
@@ -114,21 +106,15 @@ class Scheduler:
     def __init__(self) -> None:
         self.stall_meter = StallMeter()
         self._queues = [FairQueue[Callback]() for _ in Priority]
-        self._together: list[Callback] = []
-        """The callbacks from ``call_together`` that have not run yet."""
-        self._is_scheduled = False
-        """True if ``_iterate`` will run in the next iteration, and False while idle."""
+        self._together: list[Callback] = []  # From `call_together`, until they run.
+        self._is_scheduled = False  # `_iterate` will run in the next iteration. False while idle.
 
         # The current slice
-        self._is_spent = False
-        """True once the current slice has ended."""
-        self._until_cpu_s = 0.0
-        """The thread's CPU time at which the current slice ends."""
+        self._is_spent = False  # The current slice has ended.
+        self._until_cpu_s = 0.0  # The thread's CPU time at which the current slice ends.
+        # The earliest wall-clock time at which the slice can end. Reading the CPU time is a system
+        # call, which is too slow to make for every request.
         self._check_at_s = 0.0
-        """The earliest wall-clock time at which the slice can end.
-
-        Reading the CPU time is a system call, which is too slow to make for every request.
-        """
 
     @property
     def is_busy(self) -> bool:
@@ -258,8 +244,8 @@ class Wakeup(asyncio.Future[None]):
         self._priority = priority
         self._account = ACCOUNT.get()
         self._is_queued = False
+        # The awaiting task's callback and context. `_run` calls it instead of the loop.
         self._resume: tuple[Callable[[Any], object], Context] | None = None
-        """The awaiting task's callback and context. ``_run`` calls it instead of the loop."""
 
     def wake(self) -> Wakeup:
         """Queue the task to be resumed, unless it is already queued, and return this future."""

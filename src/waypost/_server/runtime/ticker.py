@@ -10,15 +10,13 @@ from waypost._server.runtime.wakeups import EARLY_S, wakeups
 
 log = logging.getLogger("waypost.server")
 
-TICK_S: Final = 0.25
-"""The interval of the periodic work, which is short enough for a person not to notice it."""
-STALL_S: Final = 0.5
-"""The longest gap between two ticks or lease checks that does not count as a stall.
+TICK_S: Final = 0.25  # Short enough for a person not to notice it.
 
-The node cannot receive renewals during a stall, so all leases are extended after the stall. A stall
-is *long* if the gap exceeds this limit even without the normal sleep of ``TICK_S``. Only long
-stalls are counted and logged.
-"""
+# A longer gap between two ticks or lease checks is a stall. The node cannot receive renewals during
+# a stall, so all leases are extended afterwards. A stall is *long* if the gap exceeds this limit
+# even without the normal sleep of `TICK_S`. Only long stalls are counted and logged.
+STALL_S: Final = 0.5
+
 # A longer gap is a sign of overload. It must show before clients find the node late, after 0.5 s.
 _PROMPT_S: Final = 1.5 * TICK_S
 _OVERLOAD_MEMORY_S: Final = 2.0  # An overloaded node falls behind again within that time.
@@ -43,12 +41,10 @@ class Ticker:
         self._loop = asyncio.get_running_loop()
         self._wakeups = wakeups()
         self._is_running = False
-        self._awake_s = 0.0
-        """The time of the last tick or lease check."""
+        self._awake_s = 0.0  # The time of the last tick or lease check.
         self._prompt_from_s = 0.0
         self.scheduler = scheduler()
-        self.stalls = 0
-        """The number of long stalls so far."""
+        self.stalls = 0  # Counts only the long ones.
 
     @property
     def is_prompt(self) -> bool:

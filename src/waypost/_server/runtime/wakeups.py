@@ -17,15 +17,14 @@ from weakref import WeakKeyDictionary
 from waypost._server.runtime.problems import report_to_loop
 from waypost._server.runtime.scheduler import scheduler
 
+# How early a callback may run. It is a little longer than a busy leader's heartbeat interval.
 EARLY_S: Final = 0.055
-"""How early a callback may run. It is a little longer than a busy leader's heartbeat interval."""
-_NO_DEADLINE: Final = inf
-"""The value of ``Wakeups._next_s`` while no callback is waiting. Every deadline is earlier."""
-_RUNNING: Final = -inf
-"""The value of ``Wakeups._next_s`` while ``_run`` is about to start or is running.
 
-No deadline is earlier than this value, so a new callback does not set the timer during that time.
-"""
+_NO_DEADLINE: Final = inf  # `Wakeups._next_s` while no callback waits. Every deadline is earlier.
+
+# `Wakeups._next_s` while `_run` is about to start or is running. No deadline is earlier, so a new
+# callback does not set the timer during that time.
+_RUNNING: Final = -inf
 
 
 class Wakeups:
@@ -33,12 +32,10 @@ class Wakeups:
 
     def __init__(self) -> None:
         self._deadlines_s: dict[Callable[[], object], float] = {}
-        self._next_s = _NO_DEADLINE
-        """The deadline for which ``_timer`` is set, or ``_NO_DEADLINE`` or ``_RUNNING``."""
+        self._next_s = _NO_DEADLINE  # The deadline of `_timer`, or `_NO_DEADLINE` or `_RUNNING`.
         self._timer: asyncio.Handle | None = None
         self._scheduler = scheduler()
-        self._measured_s = 0.0
-        """The last time at which ``share`` made the scheduler measure the CPU time."""
+        self._measured_s = 0.0  # When `share` last made the scheduler measure the CPU time.
 
     def call_by(self, deadline_s: float, callback: Callable[[], object]) -> None:
         """Run a callback once, at most ``EARLY_S`` before a time of the event loop's clock.

@@ -30,18 +30,14 @@ from waypost._client.probes.dialing import is_never_allowed
 from waypost.errors import Invalid
 
 Network = IPv4Network | IPv6Network
+
+# Whether the node may connect to an address. "registrant" allows it only if the registration
+# request came from that same address.
 Permission = Literal["always", "registrant", "never"]
-"""The policy decision for a target address.
 
-``registrant`` means that the node may connect to the address only if the registration request came
-from that same address.
-"""
-
+# A `registered_from` value that allows health checks to target any address. It is used for
+# registrations by identities that may operate all services without a namespace.
 ANYWHERE: Final = "*"
-"""A special ``registered_from`` value that allows health checks to target any address.
-
-The value is used for registrations by identities that may operate all services without a namespace.
-"""
 
 
 class AllowedAddresses:
@@ -55,14 +51,10 @@ class AllowedAddresses:
             own_host: The host at which other machines reach this node, or "" if the node listens
                 only on loopback.
         """
+        # From `--check-allow`, or None if the option was not given.
         self._networks = None if networks is None else tuple(map(_network, networks))
-        """The networks from ``--check-allow``, or None if the option was not given."""
         self._own_host = own_host
-        self.judge = lru_cache(maxsize=65_536)(self._judge)
-        """A function that returns the ``Permission`` for an address.
-
-        The results are cached, because the function is called for every health probe.
-        """
+        self.judge = lru_cache(maxsize=65_536)(self._judge)  # Every health probe calls it.
 
     def registered_from(self, client: str) -> str:
         """Return the host to record as the origin of a registration sent by ``client``.

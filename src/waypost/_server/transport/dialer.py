@@ -26,22 +26,16 @@ from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.lookup_shares import LookupShares
 
+# Prevents health checks from being used to flood a target with concurrent connections.
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
-"""The maximum number of concurrent connections to one address.
 
-The limit prevents health checks from being used to flood a target.
-"""
+# A connection counts toward that limit for at least this long, even if it is closed earlier, which
+# limits the connection rate as well.
 COUNTED_S: Final = 1.0
-"""The minimum time for which a connection counts toward ``CONNECTIONS_PER_ADDRESS_MAX``.
 
-A closed connection keeps counting until this time has passed, which limits the connection rate as
-well.
-"""
+# How long a DNS lookup is cached, whether it succeeded or failed. The time is short, so that DNS
+# changes take effect quickly.
 NAME_TTL_S: Final = 5.0
-"""How long the result of a DNS lookup is cached, whether the lookup succeeded or failed.
-
-The TTL is short so that DNS changes take effect quickly.
-"""
 
 
 class Dialer:
@@ -54,8 +48,8 @@ class Dialer:
         self._own_names = own_names
         self.policy = policy or AllowedAddresses()
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=LookupShares())
+        # The open or recent connections to each address (see `COUNTED_S`).
         self._counted: dict[Address | None, SharedLimit] = {}
-        """The number of open or recent connections per address. See ``COUNTED_S``."""
 
     async def load_names(self, host: str, registered_from: str) -> None:
         """Look up the names that ``dial`` needs. Call this before starting a timeout for ``dial``.

@@ -18,17 +18,11 @@ from waypost._base.os.open_files import files_max
 
 log = logging.getLogger("waypost.server")
 
+# Clients cannot use one eighth of the descriptors, which leaves room for log files, peer
+# connections and health probes.
 RESERVE_SHARE: Final = 8
-"""The divisor that determines how many file descriptors are reserved.
 
-Clients cannot use one eighth of the descriptors, which leaves room for log files, peer connections
-and health probes.
-"""
-WARN_EVERY_S: Final = 10.0
-"""The minimum time between warnings about rejected clients.
-
-Without this limit, a flood of connections would also flood the log.
-"""
+WARN_EVERY_S: Final = 10.0  # A flood of rejected connections must not flood the log too.
 
 
 class Files:
@@ -36,8 +30,8 @@ class Files:
 
     def __init__(self) -> None:
         self.max = files_max()
+        # The connections rejected for lack of descriptors, by protocol.
         self.refused = {"native": 0, "http": 0, "dns": 0}
-        """The number of connections rejected for lack of descriptors, by protocol."""
         self._warnings = LogLimit(1, WARN_EVERY_S)
 
     @property

@@ -11,10 +11,11 @@ from waypost._base.net.host_names import NAMES_MAX, THREADS_MAX, LookupPolicy
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 
+# The most names that stay when the full cache is cleared. Half keeps the clearing rare.
 RETAINED_MAX: Final = NAMES_MAX // 2
-"""The most names that stay when the full cache is cleared. Half keeps the clearing rare."""
+
+# The names that `use` keeps once there are too many. Half keeps its sorting rare.
 _RETAINED_AFTER_TRIM: Final = RETAINED_MAX // 2
-"""The number of names that ``use`` keeps once there are too many. Half keeps its sorting rare."""
 
 
 class _Request(NamedTuple):
@@ -33,15 +34,13 @@ class LookupShares(LookupPolicy):
 
     def __init__(self) -> None:
         self._threads = SharedLimit(THREADS_MAX)
+        # The requests for names without a cached result. They go before the refreshes.
         self._first_lookups = FairQueue[_Request]()
-        """The requests for names without a cached result. They go before the refreshes."""
         self._refreshes = FairQueue[_Request]()
+        # The queue that holds each waiting request, by host name and then by account.
         self._waiting: dict[str, dict[str, FairQueue[_Request]]] = {}
-        """The queue that holds each waiting request, by host name and then by account."""
-        self._running: dict[str, str] = {}
-        """The account of each name that has a thread."""
-        self._uses = set[tuple[str, str]]()
-        """The (tenant, host name) pairs of recent requests."""
+        self._running: dict[str, str] = {}  # The account of each name that has a thread.
+        self._uses = set[tuple[str, str]]()  # The (tenant, host name) pairs of recent requests.
 
     def push(self, host: str, *, is_new: bool) -> None:
         account = ACCOUNT.get()

@@ -17,17 +17,13 @@ from waypost._base.protocol.native.commands import Origin, Outcome
 from waypost._base.protocol.versions import Build
 from waypost.errors import Invalid, repr_without
 
+# The first field of each handshake message. Version 1 belongs to builds that were never released,
+# and is rejected. Higher versions are accepted, because only a later release can know whether it is
+# compatible with this one.
 PEER_VERSION: Final = 2
-"""The version of the peer protocol, which is the first field of each handshake message.
 
-Version 1 belongs to builds that were never released, and is rejected. Higher versions are accepted,
-because only a later release can know whether it is compatible with this one.
-"""
+# A frame between members has room for the largest log entry and the message that contains it.
 PEER_BYTES_MAX: Final = 96 << 20
-"""The maximum size of a frame sent between cluster members.
-
-The limit leaves room for the largest possible log entry and the message that contains it.
-"""
 
 # Handshake frames
 PEER_HELLO: Final = 64
@@ -40,8 +36,7 @@ CLAIM: Final = 70
 
 # Frames between members
 PEER_PING: Final = 72
-MEMBER: Final = 73
-"""The frame type that carries one message of the consensus protocol."""
+MEMBER: Final = 73  # Carries one message of the consensus protocol.
 FORWARD: Final = 74
 FORWARDED: Final = 75
 FORWARD_FAILED: Final = 76
@@ -53,12 +48,10 @@ STREAM_WANT: Final = 81
 STREAM_CHUNK: Final = 82
 STREAM_END: Final = 83
 STREAM_DONE: Final = 84
-CLIENTS: Final = 85
-"""The frame type that reports a node's number of clients.
 
-A node sends this frame every second while it accepts new clients. It sends nil once it has moved
-its clients before a planned stop.
-"""
+# Reports a node's number of clients. A node sends it every second while it accepts new clients, and
+# sends nil once it has moved its clients before a planned stop.
+CLIENTS: Final = 85
 
 
 class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -70,33 +63,20 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     version: int
     cluster: str
+    # A random id that distinguishes this cluster's log from unrelated or diverged ones.
     lineage: int
-    """A random id that distinguishes this cluster's log from unrelated or diverged logs."""
-    nid: int
-    """The sender's node id."""
+    nid: int  # The sender's node id.
     name: str
-    nonce: int
-    """A random number that each process generates at startup.
-
-    Peers use the number to detect two processes with the same node id.
-    """
-    address: str
-    """The ``host:port`` at which peers can reach the sender's native port."""
+    nonce: int  # Random for each process, so that peers can detect two with the same node id.
+    address: str  # The `host:port` at which peers can reach the sender's native port.
     build: Build
+    # The node id of the intended recipient, by which the receiver detects connections meant for a
+    # node that previously had the same address.
     wants: int = 0
-    """The node id of the intended recipient.
-
-    The receiver uses this field to detect connections meant for a node that previously had the same
-    address.
-    """
+    # The SHA-256 hash of the sender's public key. The receiver ignores the transmitted value, and
+    # computes the hash from the key in the TLS handshake instead.
     key: bytes = b""
-    """The SHA-256 hash of the sender's public key.
-
-    The receiver ignores the transmitted value and computes the hash from the key in the TLS
-    handshake instead.
-    """
-    has_disk: bool = True
-    """False if the sender has no copy of the log, and only follows the log in etcd."""
+    has_disk: bool = True  # False if the sender has no copy of the log, and only follows etcd.
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -106,13 +86,9 @@ class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nid: int
     name: str
     address: str
-    names: list[str]
-    """The node names from the sender's ``--cluster`` option.
-
-    The list is empty if the sender is joining an existing cluster.
-    """
+    names: list[str]  # From the sender's `--cluster` option, or empty if it joins a cluster.
+    # The sender already has a cluster, and only wants to know who is at this address.
     has_cluster: bool = False
-    """True if the sender already has a cluster, and only wants to know who is at this address."""
 
 
 class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -121,29 +97,20 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     version: int
     nid: int
     name: str
-    cluster: str = ""
-    """The cluster id, or "" if the node has no cluster yet."""
+    cluster: str = ""  # The cluster id, or "" if the node has no cluster yet.
+    # The node's latest configuration, as an encoded `Epoch`. It may be empty even with a cluster.
     epoch: bytes = b""
-    """The node's latest cluster configuration, as an encoded ``Epoch``.
-
-    This field may be empty even if ``cluster`` is set.
-    """
+    # A majority of the members has stored all entries of the previous epochs.
     released: bool = False
-    """Whether a majority of the members has stored all entries of the previous epochs."""
+    # By node id. They are sent separately, because the configuration of a single-node cluster may
+    # not include an address.
     addresses: dict[int, str] = {}
-    """The address of each node, by node id.
-
-    The addresses are sent separately because the configuration of a single-node cluster may not
-    include an address.
-    """
+    # The highest that the node supports. Only a node without a cluster sets it.
     max_cluster_version: int = 0
-    """The highest cluster version that the node supports. Only a node without a cluster sets it."""
+    # The cluster must enable authentication, and the node has not seen that happen yet. Until then,
+    # the log looks like that of an open registry. A node without a cluster reports whether its own
+    # options require authentication.
     bootstraps_secured: bool = False
-    """True if the cluster must enable authentication, and the node has not seen that happen yet.
-
-    Until authentication is enabled, the log looks like that of an open registry. A node without a
-    cluster reports whether its own options require authentication.
-    """
 
 
 class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -154,8 +121,7 @@ class Invited(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     invite: str
     name: str
-    request: bytes
-    """A certificate signing request, which proves that the sender owns its key."""
+    request: bytes  # A certificate signing request, which proves that the sender owns its key.
 
     __repr__ = repr_without("invite")
 
@@ -164,8 +130,7 @@ class Admitted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to ``Invited``, which contains the cluster secret."""
 
     secret: str
-    previous: str = ""
-    """The previous cluster secret if a secret rotation is in progress, or else an empty string."""
+    previous: str = ""  # The previous cluster secret during a rotation, and otherwise "".
 
     __repr__ = repr_without("secret")
 
@@ -177,8 +142,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     cluster: str
-    name: str
-    """The name of the expected member."""
+    name: str  # Of the expected member.
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -186,13 +150,9 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     request_id: int
     parts: list[bytes]
-    origins: list[Origin | None]
-    """The client that sent each write in ``parts``. The list is empty if no write has a client."""
+    origins: list[Origin | None]  # The client of each part. Empty if no write has a client.
+    # The API protocol of each part. Empty if the server itself generated all of the writes.
     protocols: list[str] = []
-    """The API protocol through which each write in ``parts`` arrived.
-
-    The list is empty if the server itself generated all of the writes.
-    """
 
 
 class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -205,12 +165,9 @@ class Forwarded(msgspec.Struct, frozen=True, array_like=True, gc=False):
     request_id: int
     index: int
     outcomes: list[list[Outcome]]
+    # The revision of each write, if at least one was a duplicate of an earlier request. Otherwise
+    # the list is empty, and the revision of every write is `index`.
     revisions: list[int] = []
-    """The revision of each write.
-
-    The list is only filled in if at least one write was a duplicate of an earlier request. If the
-    list is empty, the revision of every write is ``index``.
-    """
 
 
 class ForwardFailed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -254,16 +211,12 @@ class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     The message contains the snapshot's log position and the latest cluster configuration (epoch).
     """
 
-    stream: int
-    """The id of the transfer, which all of its messages repeat."""
-    index: int
-    """The index of the last log entry that the snapshot includes."""
+    stream: int  # The id of the transfer, which all of its messages repeat.
+    index: int  # Of the last log entry that the snapshot includes.
+    # The term of the leader that wrote that entry, as (epoch, round, node id).
     ballot: tuple[int, int, int]
-    """The term of the leader that wrote the entry at ``index``, as (epoch, round, node id)."""
-    kind: int
-    """The type of the entry at ``index``, which shows whether that entry ended its epoch."""
-    chain: int
-    """The header checksum of the entry at ``index``."""
+    kind: int  # The type of that entry, which shows whether it ended its epoch.
+    chain: int  # The header checksum of that entry.
     epoch: bytes
 
 
@@ -288,8 +241,7 @@ class StreamEnd(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     stream: int
     size: int
-    digest: bytes
-    """The SHA-256 hash of the entire snapshot."""
+    digest: bytes  # The SHA-256 hash of the entire snapshot.
 
 
 class StreamDone(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -31,25 +31,20 @@ from waypost.errors import Invalid, WaypostError, with_cause
 
 log = logging.getLogger("waypost.cluster")
 
-WANTS: Final = "wants"
-"""The ``field`` of the error for a connection that was meant for another node."""
+WANTS: Final = "wants"  # The `field` of the error for a connection meant for another node.
+
+# The number of recent reasons for rejecting a peer that are not logged again. Rejected peers keep
+# retrying, and the limit covers all members of another cluster.
 _REFUSALS_MAX: Final = 16
-"""The number of recent reasons for rejecting a peer that are not logged again.
 
-Rejected peers keep retrying, and the limit covers all members of another cluster.
-"""
-
+# The interval between pings on an idle connection. It is much shorter than `DEAD_S`, so a few
+# delayed pings do not cause a disconnect. It is no shorter than that of the health reports, which
+# therefore make pings unnecessary.
 PING_S: Final = 0.5
-"""The interval between pings on an idle connection.
 
-The interval is much shorter than ``DEAD_S``, so a few delayed pings do not cause a disconnect.
-It is no shorter than that of the health reports, which therefore make pings unnecessary.
-"""
+# How long a peer may be silent before its incoming and outgoing connections are reset. This
+# tolerates short process or network pauses.
 DEAD_S: Final = 3.0
-"""How long a peer may be silent before its incoming and outgoing connections are reset.
-
-The timeout is long enough to tolerate short process or network pauses.
-"""
 
 
 def _refuse(transport: asyncio.Transport, error: WaypostError) -> None:
@@ -112,9 +107,8 @@ class Peers:
     ) -> None:
         self.me = me
         self.keys = keys or NodeKeys("", "")
+        # The error with which a peer reported this node's removal from the cluster, or "".
         self.removal_reason = ""
-        """The error with which a peer reported this node's removal from the cluster, or "" if none.
-        """
 
         self._listener = listener
         self._clock = clock
@@ -123,12 +117,10 @@ class Peers:
         self._logged_refusals: deque[str] = deque(maxlen=_REFUSALS_MAX)
         self._is_closing = False
 
-        self._wanted: dict[int, str] = {}
-        """The address of each expected peer, as set by ``want``."""
-        self._links: dict[int, PeerLink] = {}
-        """The current outgoing connection to each peer."""
+        self._wanted: dict[int, str] = {}  # The address of each expected peer, as set by `want`.
+        self._links: dict[int, PeerLink] = {}  # The current outgoing connection to each peer.
+        # The links with a new secret that will replace those in `_links`.
         self._successors: dict[int, PeerLink] = {}
-        """The links with a new secret that will replace those in ``_links``."""
         self._inbound = InboundPeers(
             listener, clock, is_expected=lambda nid: nid in self._wanted, on_left=self._on_peer_left
         )

@@ -26,19 +26,16 @@ from waypost._server.transport.tls_listener import (
     listen_on_loopback,
 )
 
+# The buffer of a connection that has no handler yet. A well-behaved client sends only its
+# handshake, and then waits for a response.
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
-"""The maximum amount of data to buffer for a connection that has no handler yet.
 
-A well-behaved client sends only its handshake and then waits for a response, so the limit equals
-the maximum handshake size.
-"""
+# The unsent data that the kernel buffers per connection. The limit is low, so that the node quickly
+# notices a client that reads too slowly.
 _UNSENT_BYTES_MAX: Final = 128 << 10
-"""The maximum amount of unsent data that the kernel buffers per connection.
 
-The limit is low so that the node quickly notices a client that reads too slowly.
-"""
+# A Python that was built with old system headers, such as conda-forge's, lacks this constant.
 _LINUX_TCP_NOTSENT_LOWAT: Final = 25
-"""A Python that was built with old system headers, such as conda-forge's, lacks this constant."""
 
 
 class NativePort:
@@ -46,18 +43,15 @@ class NativePort:
 
     def __init__(self, host: str, port: int, keys: NodeKeys | None = None) -> None:
         self.keys = keys or NodeKeys("", "")
-        self.handshakes = HandshakeQueue()
-        """The TLS handshake queue, which is shared with the node's other ports."""
-        self.is_fixed = port != 0
-        """False if the port number is chosen at random, so that no other node can expect it."""
+        self.handshakes = HandshakeQueue()  # Shared with the node's other ports.
+        self.is_fixed = port != 0  # Otherwise the port is random, and no other node can expect it.
         self._host = host
         self._port = port
         self._listeners: list[TlsListener] = []
         self._servers: list[asyncio.Server] = []
+        # Creates each connection's handler. Until it is set, new connections wait.
         self._protocol_factory: Callable[[], asyncio.Protocol] | None = None
-        """Creates each connection's handler. Until it is set, new connections wait."""
-        self._waiting: dict[_WaitingConnection, None] = {}
-        """The connections that are waiting for a handler, in order of arrival."""
+        self._waiting: dict[_WaitingConnection, None] = {}  # For a handler, in order of arrival.
 
     def set_protocol_factory(self, make: Callable[[], asyncio.Protocol]) -> None:
         """Install ``make`` as the protocol factory for all new and waiting connections."""

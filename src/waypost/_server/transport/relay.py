@@ -5,8 +5,7 @@ import contextlib
 from typing import Final
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-_CHUNK_BYTES: Final = 64 << 10
-"""The maximum number of bytes per read. The value matches asyncio's default stream limit."""
+_CHUNK_BYTES: Final = 64 << 10  # Matches asyncio's default stream limit.
 
 
 class QuietStreamProtocol(asyncio.StreamReaderProtocol):

@@ -29,66 +29,49 @@ from waypost._server.indexes import add_count
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE
 
+# How often to look for a client's first bytes on Windows, which has no `SO_RCVLOWAT`.
 _PEEK_EVERY_S: Final = 0.02
-"""How often to look for a client's first bytes on Windows, which has no ``SO_RCVLOWAT``."""
 
+# The handshakes to start before pausing to serve existing clients. A pause lasts at least two event
+# loop iterations, which can take longer than a handshake on a busy node. Pausing after every
+# handshake would therefore be too slow.
 _HANDSHAKES_AT_ONCE: Final = 4
-"""The number of TLS handshakes to start before pausing to serve existing clients.
 
-A pause lasts at least two event loop iterations, which can take longer than a handshake on a busy
-node. Pausing after every handshake would therefore be too slow.
-"""
+# Gives a batch of handshakes time to run before their CPU time is measured.
 _MEASURE_AFTER_S: Final = 0.001
-"""How long to wait after starting a batch of handshakes before measuring their CPU time.
 
-The delay gives the handshakes time to run.
-"""
-_CPU_SHARE: Final = 1 / 3
-"""The share of the time that handshakes may use. The rest is for the clients that are connected."""
+_CPU_SHARE: Final = 1 / 3  # For handshakes. The rest is for the clients that are connected.
 
 log = logging.getLogger("waypost.server")
 
+# A large backlog absorbs bursts of reconnecting clients. This is the default maximum on Linux.
 BACKLOG: Final = 4096
-"""The size of the listen backlog.
 
-A large backlog absorbs bursts of reconnecting clients. The value is the default maximum on Linux.
-"""
+# The timeout for the ClientHello, and for the TLS handshake once it has started. Without it, idle
+# clients could fill up the queue of pending connections.
 BEGIN_S: Final = 5.0
-"""The timeout for the ClientHello, and for the TLS handshake once it has started.
 
-Without a timeout, idle clients could fill up the queue of pending connections.
-"""
+# The longest wait for a turn in the handshake queue, which exceeds the longest connect timeout of a
+# client. Closing the connection sooner would only cause another attempt, when the node is already
+# busy with the clients of a failed node.
 QUEUED_S: Final = 30.0
-"""The longest wait for a turn in the handshake queue.
 
-It exceeds the longest connect timeout of a client. Closing the connection sooner would only cause
-another attempt, when the node is already busy with the clients of a failed node.
-"""
+# Per event loop iteration, so that a flood of new connections cannot block the loop.
 _ACCEPTS_AT_ONCE: Final = 16
-"""The maximum number of connections to accept per event loop iteration.
 
-The limit prevents a flood of new connections from blocking the event loop.
-"""
+# The socket remains readable after a failed `accept`, so retrying at once would be a busy loop.
 _ACCEPT_AGAIN_S: Final = 0.1
-"""The delay before retrying a failed ``accept`` call.
 
-The socket remains readable after the failure, so an immediate retry would cause a busy loop.
-"""
+# How long Linux holds back a connection that has sent nothing. This is the shortest value. The node
+# then wakes up once for a connection and its ClientHello.
 _DEFER_S: Final = 1
-"""How long Linux holds back a connection that has sent nothing. This is the shortest value.
 
-The node then wakes up once for a connection and its ClientHello.
-"""
-_TLS: Final = b"\x16"
-"""The first byte of a TLS handshake record (RFC 8446, section 5.1)."""
-_RECORD_HEAD_BYTES: Final = 5
-"""The size of a TLS record header (RFC 8446, section 5.1)."""
+_TLS: Final = b"\x16"  # The first byte of a TLS handshake record (RFC 8446, section 5.1).
+_RECORD_HEAD_BYTES: Final = 5  # RFC 8446, section 5.1.
 
+# The type of client, as declared in the ClientHello. It is not verified, so it only selects a queue
+# for the handshake.
 Rank = Literal["node", "client", "unauthenticated"]
-"""The type of client, as declared in the TLS ClientHello message.
-
-The type is not verified, so it is only used to select a queue for the handshake.
-"""
 
 
 def _has_disconnected(client: socket.socket) -> bool:
@@ -148,10 +131,8 @@ def _peek_now(client: socket.socket, size: int) -> bytes | None:
 
 
 class _Waiter(NamedTuple):
-    turn: asyncio.Future[None]
-    """Completes when the connection may start its handshake."""
-    has_left: Callable[[], bool]
-    """Returns whether the client has disconnected."""
+    turn: asyncio.Future[None]  # Completes when the connection may start its handshake.
+    has_left: Callable[[], bool]  # Returns whether the client has disconnected.
 
 
 class HandshakeQueue:
@@ -165,13 +146,11 @@ class HandshakeQueue:
     """
 
     def __init__(self) -> None:
+        # The waiters of each lane, oldest first. The first lane is next.
         self._lanes: dict[Hashable, deque[_Waiter]] = {}
-        """The waiters of each lane, oldest first. The first lane is next."""
-        self._room = _HANDSHAKES_AT_ONCE
-        """The number of handshakes that may still start before the next pause."""
+        self._room = _HANDSHAKES_AT_ONCE  # How many may still start before the next pause.
         self._began_s = time.monotonic()
-        self.spent_s = 0.0
-        """The CPU time of the handshakes since ``_began_s``, when the last pause ended."""
+        self.spent_s = 0.0  # The handshakes' CPU time since `_began_s`, when the last pause ended.
 
         queue = self  # ``TimedTls`` has its own ``self``.
 
@@ -183,8 +162,8 @@ class HandshakeQueue:
                 finally:
                     queue.spent_s += time.thread_time() - began_s
 
+        # Adds the CPU time of its handshakes to `spent_s`.
         self.timed_tls: type[ssl.SSLObject] = TimedTls
-        """An ``SSLObject`` subclass that adds the CPU time of its handshakes to ``spent_s``."""
 
     def admit(self) -> bool:
         """Take a place in the current batch. Return False if the handshake must ``wait``."""
@@ -274,8 +253,8 @@ class TlsListener:
         self._takes_plain = takes_plain
 
         self._queue_of_nodes = HandshakeQueue()
+        # The source network of each connection that is still being set up, oldest first.
         self._setups: dict[asyncio.Task[None], str] = {}
-        """The source network of each connection that is still being set up, oldest first."""
         self._setups_by_network: Counter[str] = Counter()
         self._files_max = files_max()
         self._loop = asyncio.get_running_loop()

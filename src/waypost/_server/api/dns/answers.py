@@ -27,13 +27,10 @@ from waypost._server.api.dns.message import (
 )
 from waypost._server.runtime.chunking import Steps
 
-MANY: Final = 256
-"""The instance count above which an answer is too expensive to rebuild on every change."""
+MANY: Final = 256  # With more instances, an answer is too expensive to rebuild on every change.
 
-TCP_BYTES_MAX: Final = 65_535
-"""The maximum size of a DNS message over TCP. The length prefix is a 16-bit integer."""
-ID_BYTES: Final = 2
-"""The size of the query id, with which every message starts."""
+TCP_BYTES_MAX: Final = 65_535  # The length prefix of a message is a 16-bit integer.
+ID_BYTES: Final = 2  # Every message starts with the query id.
 
 
 class DnsRecord(msgspec.Struct, frozen=True, gc=False):
@@ -47,26 +44,16 @@ class DnsRecord(msgspec.Struct, frozen=True, gc=False):
 class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     code: int
     items: tuple[DnsRecord, ...] = ()
-    authority: bytes = b""
-    """The encoded SOA record of an answer without records, or b""."""
-    services: tuple[str, ...] = ()
-    """The services that the answer depends on. A change to any of them invalidates the answer."""
-    depends_on_all: bool = False
-    """True if any catalog change invalidates the answer."""
+    authority: bytes = b""  # The encoded SOA record of an answer without records, or b"".
+    services: tuple[str, ...] = ()  # A change to any of these invalidates the answer.
+    depends_on_all: bool = False  # Any catalog change invalidates the answer.
+    # Only one of the records may be sent. This applies to pick names, and to CNAME records, of
+    # which a name can have only one (RFC 2181, section 10.1).
     takes_one: bool = False
-    """True if only one of the records may be sent.
-
-    This applies to pick names, and to CNAME records, of which a name can have only one (RFC 2181,
-    section 10.1).
-    """
-    extras: tuple[bytes, ...] = ()
-    """Additional records to include regardless of which items are sent."""
-    is_ours: bool = True
-    """True if the answer is authoritative. REFUSED and SERVFAIL answers are not."""
-    is_cut: bool = False
-    """True if the answer is incomplete, so the reply must set the TC flag."""
-    considered: int = 0
-    """The number of instances that were examined to build the answer."""
+    extras: tuple[bytes, ...] = ()  # Additional records, whichever items are sent.
+    is_ours: bool = True  # The answer is authoritative, unlike REFUSED and SERVFAIL.
+    is_cut: bool = False  # The answer is incomplete, so the reply must set the TC flag.
+    considered: int = 0  # The number of instances examined to build the answer.
 
     @property
     def is_negative(self) -> bool:
@@ -175,10 +162,9 @@ class AnswerCopy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     answer: ZoneAnswer
-    recursion: int
-    """The flag RA (recursion available) of the registry node's replies, or 0."""
+    recursion: int  # The RA (recursion available) flag of the registry node's replies, or 0.
+    # The records of the name that each CNAME record points to, if the node has them.
     targets: dict[bytes, list[bytes]] = {}
-    """The records of the name that each CNAME record points to, if the node has them."""
 
     def reply_to(
         self, data: bytes, question: Question, random: Callable[[], float], *, over_tcp: bool

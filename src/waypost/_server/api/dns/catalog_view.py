@@ -25,18 +25,17 @@ from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import AT_SITE, Record, is_resolvable
 
+# The most names that one query examines. It needs several only if some are hidden.
 BELOW_MAX: Final = 256
-"""The most names that one query examines. It needs several only if some are hidden."""
-_ALWAYS_CURRENT_MAX: Final = 256
-"""The number of names up to which the index follows every change at once."""
+
+_ALWAYS_CURRENT_MAX: Final = 256  # Up to this many names, the index follows every change at once.
+
+# How long a larger index may lag, per name. This keeps rebuilding to a small part of the time.
 _STALE_PER_NAME_S: Final = 20e-6
-"""How long a larger index may lag, per name. This keeps rebuilding to a small part of the time."""
 
+# The most instances for which the reverse lookup index is built. This bounds the memory of an index
+# that few queries use.
 INDEXED_MAX: Final = 50_000
-"""The maximum number of instances for which the reverse lookup index is built.
-
-The limit bounds the memory of an index that few queries use.
-"""
 
 
 class DottedNames:
@@ -53,10 +52,8 @@ class DottedNames:
         self._revision = revision
         self._built_at_revision: int | None = None
         self._good_until_s = 0.0
-        self._has_lagged = False
-        """True if a lookup has used the index although the revision had changed."""
-        self._is_changed = False
-        """True if the names have turned out to differ after such a lookup."""
+        self._has_lagged = False  # A lookup has used the index although the revision had changed.
+        self._is_changed = False  # The names have turned out to differ after such a lookup.
         self._dotted: list[str] = []
         self._keys: list[str] = []
 
@@ -109,28 +106,22 @@ class CatalogView:
     def __init__(self, reads: ReadView, address: str = "") -> None:
         """Create a view. ``address`` is this node's native API address."""
         self._address = address
-        self._reads = reads
-        """The view of this site, for lookups of nodes and addresses, which are always local."""
-        self._all_sites = reads.across_sites()
-        """The view for lookups by service name, which also includes remote sites."""
+        self._reads = reads  # For lookups of nodes and addresses, which are always local.
+        self._all_sites = reads.across_sites()  # For lookups by service name.
         self._by_address = InstanceIndex(reads, _address_of)
         self._dotted_services = DottedNames(
             lambda: self._all_sites.catalog.service_names(),  # noqa: PLW0108
             lambda: self.revision,
         )
         self._dotted_nodes = DottedNames(self._node_names, lambda: self.revision)
+        # A synthetic revision for the built-in `consul` service, which is not in the catalog. It is
+        # decremented on every membership change, so it never equals a real one.
         self._own_revision = 0
-        """A synthetic revision for the built-in ``consul`` service.
-
-        The ``consul`` service is not stored in the catalog, so it has no real revision. The
-        synthetic revision is decremented on every membership change, so it never equals a real one.
-        """
-        self._own_members: dict[str, str] = {}
-        """The cluster members at that revision."""
+        self._own_members: dict[str, str] = {}  # The cluster members at that revision.
 
         self._nodes_by_address: dict[bytes, list[str]] = {}
+        # The revision of the nodes, and the members, from which that index was built.
         self._indexed_state: object = None
-        """The revision of the nodes, and the members, from which that index was built."""
 
     @property
     def revision(self) -> int:

@@ -46,24 +46,22 @@ from waypost._server.api.dns.message import (
 from waypost._server.tenants import SharedLimit, account_at, tenant_of
 from waypost._server.transport.allowed_addresses import network_of
 
-_RECORD_TAIL: Final = struct.Struct("!HHIH")
-"""The fields after a record's name: type, class, TTL and data length."""
+_RECORD_TAIL: Final = struct.Struct("!HHIH")  # After the name: type, class, TTL and data length.
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
-"""The data length of each address record type."""
+
+# The timeout for one upstream server. Clients that use glibc time out after 5 seconds by default,
+# which leaves time to try two servers.
 WAIT_S: Final = 2.0
-"""The timeout for a query to one upstream server.
 
-Clients that use glibc time out after 5 seconds by default, which leaves time to try two servers.
-"""
-TARGET_RECORDS_MAX: Final = 256
-"""The most records that are copied for a CNAME's target. Copying them takes about 1 ms."""
+TARGET_RECORDS_MAX: Final = 256  # The most copied for a CNAME's target, which takes about 1 ms.
+
+# The limit on concurrent queries, which the networks share. Each query opens a socket, so the node
+# could otherwise run out of file descriptors.
 AT_ONCE_MAX: Final = 1_024
-"""The maximum number of concurrent forwarded queries, which the networks share.
 
-Each query opens a socket, so the limit prevents the node from running out of file descriptors.
-"""
+# The range of RFC 6598, which Tailscale and some clouds use. `is_private` excludes it.
 _SHARED_ADDRESSES: Final = ipaddress.ip_network("100.64.0.0/10")
-"""The range of RFC 6598, which Tailscale and some clouds use. ``is_private`` excludes it."""
+
 _LENGTH: Final = struct.Struct("!H")
 _FAILURES: Final = (FORMERR, SERVFAIL, NOTIMP, REFUSED)
 

@@ -17,12 +17,9 @@ from waypost._server.runtime.chunking import cooperatively, in_slices
 
 log = logging.getLogger("waypost.api.dns")
 
-ANSWERS_MAX: Final = 64
-"""The maximum number of answers in the queue. With a longer queue, resolvers would time out."""
-BYTES_MAX: Final = 8 << 20
-"""The memory limit for waiting queries. It is enough for those that arrive during a lookup."""
-_QUERY_BYTES: Final = 1_024
-"""The approximate memory that a waiting query uses in addition to its message."""
+ANSWERS_MAX: Final = 64  # With a longer queue, resolvers would time out.
+BYTES_MAX: Final = 8 << 20  # Enough memory for the queries that arrive during a lookup.
+_QUERY_BYTES: Final = 1_024  # About what a waiting query uses in addition to its message.
 
 Deliver = Callable[[QueryResult], None]
 
@@ -35,8 +32,7 @@ class LargeQueries:
         self._replies = replies
         self._tasks = tasks
         self._waiting: dict[Hashable, list[tuple[LargeQuery, Deliver]]] = {}
-        self._bytes = 0
-        """The memory of the waiting queries, including those that the task is answering."""
+        self._bytes = 0  # Of the waiting queries, including those that the task is answering.
 
     def add(self, query: LargeQuery, deliver: Deliver) -> None:
         """Pass a query's reply to ``deliver``. The reply is SERVFAIL if too many queries wait."""

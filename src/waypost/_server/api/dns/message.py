@@ -45,11 +45,11 @@ NOTIMP: Final = 4
 REFUSED: Final = 5
 BADVERS: Final = 16
 
+# The id, the flags, and the counts of questions, answers, authorities and additional records.
 HEADER: Final = struct.Struct("!HHHHHH")
-"""The id, the flags, and the counts of questions, answers, authorities and additional records."""
+
 _TYPE_CLASS: Final = struct.Struct("!HH")
-_RECORD_TAIL: Final = struct.Struct("!HHIH")
-"""The fields after a record's name: type, class, TTL and data length."""
+_RECORD_TAIL: Final = struct.Struct("!HHIH")  # After the name: type, class, TTL and data length.
 QR: Final = 0x8000  # The message is a reply.
 AA: Final = 0x0400  # The answer is authoritative.
 TC: Final = 0x0200  # The reply is truncated.
@@ -57,34 +57,22 @@ RD: Final = 0x0100  # The client wants recursion.
 RA: Final = 0x0080  # The server offers recursion.
 CD: Final = 0x0010  # The client has disabled DNSSEC checks.
 _OPCODE: Final = 0x7800
-RCODE: Final = 0x000F
-"""The bits of the flags that hold the response code."""
+RCODE: Final = 0x000F  # The bits of the flags that hold the response code.
 
-POINTER: Final = 0xC0
-"""The bits that mark a length byte as the start of a compression pointer."""
+POINTER: Final = 0xC0  # These bits mark a length byte as the start of a compression pointer.
 
 QUESTION_AT: Final = 12
-TO_QUESTION: Final = b"\xc0\x0c"
-"""A compression pointer to the name in the question section."""
-NAME_BYTES_MAX: Final = 255
-"""The maximum length of an encoded name (RFC 1035, section 2.3.4)."""
-LABEL_BYTES_MAX: Final = 63
-"""The maximum length of a label (RFC 1035, section 2.3.4)."""
-PAYLOAD_MIN: Final = 512
-"""The UDP reply size limit for clients without EDNS (RFC 1035, section 4.2.1)."""
+TO_QUESTION: Final = b"\xc0\x0c"  # A compression pointer to the name in the question section.
+NAME_BYTES_MAX: Final = 255  # When encoded (RFC 1035, section 2.3.4).
+LABEL_BYTES_MAX: Final = 63  # RFC 1035, section 2.3.4.
+PAYLOAD_MIN: Final = 512  # The UDP reply limit without EDNS (RFC 1035, section 4.2.1).
+
+# The UDP reply limit, even if the client advertises a larger size. It avoids IP fragmentation
+# (dnsflagday.net/2020) and reduces the effect of amplification attacks.
 PAYLOAD_MAX: Final = 1232
-"""The maximum size of a UDP reply, even if the client advertises a larger size.
 
-This limit avoids IP fragmentation (dnsflagday.net/2020) and reduces the effect of amplification
-attacks.
-"""
-QUERY_BYTES_MAX: Final = 4096
-"""The buffer size for reading a UDP query. Real queries are much smaller."""
-_EXTRA_RECORDS_MAX: Final = 8
-"""The maximum number of additional records in a query.
-
-Real queries have at most an OPT record and a signature.
-"""
+QUERY_BYTES_MAX: Final = 4096  # The buffer for a UDP query. Real queries are much smaller.
+_EXTRA_RECORDS_MAX: Final = 8  # Real queries have at most an OPT record and a signature.
 
 Labels = tuple[bytes, ...]
 
@@ -93,17 +81,12 @@ class Question(msgspec.Struct, frozen=True, gc=False):
     """A parsed query, with the options that affect the format of the reply."""
 
     flags: int
+    # In lowercase. The reply copies the original question, which preserves its case (RFC 4343).
     labels: Labels
-    """The labels of the name, in lowercase.
-
-    The reply copies the original question, which preserves its case (RFC 4343).
-    """
     kind: int
     rr_class: int
-    end: int
-    """The offset of the first byte after the question section."""
-    payload: int
-    """The maximum UDP reply size for this client."""
+    end: int  # The offset of the first byte after the question section.
+    payload: int  # The maximum UDP reply size for this client.
     has_edns: bool
 
     @property
@@ -121,8 +104,7 @@ class Bad(msgspec.Struct, frozen=True, gc=False):
     """An invalid or unsupported query, which gets an error code and no records."""
 
     code: int
-    end: int = 0
-    """The end offset of the question to echo in the reply, or 0 to omit the question."""
+    end: int = 0  # The end offset of the question to echo in the reply, or 0 to omit it.
     has_edns: bool = False
 
 

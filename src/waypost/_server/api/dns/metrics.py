@@ -10,6 +10,7 @@ from typing import Final
 from waypost._server.api.dns.message import FORMERR, NOERROR, NOTIMP, NXDOMAIN, REFUSED, SERVFAIL
 from waypost._server.registry.metrics import Metric, metric
 
+# The response codes that this server generates. Others only come from upstream servers.
 _NAMES: Final = {
     NOERROR: "NOERROR",
     FORMERR: "FORMERR",
@@ -18,12 +19,10 @@ _NAMES: Final = {
     NOTIMP: "NOTIMP",
     REFUSED: "REFUSED",
 }
-"""The response codes that this server generates. Other codes only come from upstream servers."""
+
 _CODES: Final = 16
-_RCODE_BITS: Final = 0x0F
-"""The response code in the fourth byte of a header."""
-_TC_BIT: Final = 0x02
-"""The truncation flag in the third byte of a header."""
+_RCODE_BITS: Final = 0x0F  # In the fourth byte of a header.
+_TC_BIT: Final = 0x02  # The truncation flag, in the third byte of a header.
 
 
 class ReplyCounts:
@@ -33,7 +32,6 @@ class ReplyCounts:
 
     def __init__(self) -> None:
         self._by_code = [0] * _CODES
-        """The number of replies, indexed by response code."""
         self.truncated = 0
 
     def count(self, reply: bytes) -> None:

@@ -33,14 +33,13 @@ from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, validate_service
 
+# The most parsed hosts to cache. An answer parses the host of every instance, so the cache must be
+# large enough for a big catalog.
 _CACHED = 65_536
-"""The maximum number of parsed host strings to cache.
 
-Building an answer requires parsing the host of every instance, so the cache must be large enough
-for a big catalog.
-"""
+# Consul's labels for prepared queries, the service mesh, partitions and peers.
 _UNSUPPORTED_KINDS: Final = frozenset(b"query connect virtual ingress ap peer sg".split())
-"""Consul's labels for prepared queries, the service mesh, partitions and peers."""
+
 _HEX: Final = re.compile(rb"[0-9a-f]{8}|[0-9a-f]{32}")
 
 
@@ -86,12 +85,11 @@ class OfService(msgspec.Struct, frozen=True, gc=False):
     """
 
     candidates: tuple[Candidate, ...]
+    # The grammar has longer names that end in this one, whatever the catalog holds.
     is_branch: bool = False
-    """True if the grammar has longer names that end in this one, whatever the catalog holds."""
+    # The name is above that of every service whose name ends in a dot and one of these.
     ends: tuple[Candidate, ...] = ()
-    """The name is above that of every service whose name ends in a dot and one of these."""
-    picks: tuple[Candidate, ...] = ()
-    """The candidates for which the name is a pick name."""
+    picks: tuple[Candidate, ...] = ()  # The candidates for which the name is a pick name.
 
 
 class OfNode(msgspec.Struct, frozen=True, gc=False):

@@ -26,17 +26,10 @@ from waypost._server.api.dns.names import hex_label, read_host
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record
 
-PRIORITY: Final = 1
-"""The priority of every SRV record. Consul uses the same value."""
-WEIGHT_MAX: Final = 65_535
-"""The largest value of the 16-bit SRV weight field."""
-_HAPROXY_STEP: Final = 256
-"""The granularity of SRV weights in HAProxy.
-
-HAProxy divides each SRV weight by this number and rounds up.
-"""
-_HAPROXY_WEIGHT_MAX: Final = 255
-"""The largest weight that can be multiplied by ``_HAPROXY_STEP`` without overflowing 16 bits."""
+PRIORITY: Final = 1  # Of every SRV record, as in Consul.
+WEIGHT_MAX: Final = 65_535  # The SRV weight field has 16 bits.
+_HAPROXY_STEP: Final = 256  # HAProxy divides each SRV weight by this number and rounds up.
+_HAPROXY_WEIGHT_MAX: Final = 255  # A larger one, times `_HAPROXY_STEP`, overflows 16 bits.
 
 
 def address_records(

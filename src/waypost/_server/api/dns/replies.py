@@ -36,15 +36,13 @@ from waypost._server.registry.auth.needs import NEEDS_MAX
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.runtime.chunking import Steps
 
-Services = tuple[str, ...]
-"""The services that one DNS name can mean."""
+Services = tuple[str, ...]  # The services that one DNS name can mean.
 
 _ALIAS_START: Final = TO_QUESTION + CNAME.to_bytes(2)
-_ALIAS_DATA_AT: Final = 12
-"""The offset of the target name in an encoded CNAME record.
 
-The target follows the compressed owner name, the type, the class, the TTL and the data length.
-"""
+# The offset of the target name in an encoded CNAME record. It follows the compressed owner name,
+# the type, the class, the TTL and the data length.
+_ALIAS_DATA_AT: Final = 12
 
 
 class LookupLog:
@@ -59,14 +57,10 @@ class LookupLog:
         found: dict[Services, str] | None = None,
         on_unknown: Callable[[Services], None] = lambda _: None,
     ) -> None:
+        # The client's namespace for each successful lookup. `SeenClients` shares the dict, and
+        # empties it now and then, in order to tell operators which grants the DNS clients need.
         self.found = {} if found is None else found
-        """The client's namespace for each successful lookup.
-
-        The dict is shared with ``SeenClients``, which empties it now and then, in order to tell
-        operators which grants the DNS clients need.
-        """
-        self.on_unknown = on_unknown
-        """The function to call if a query finds no registered service."""
+        self.on_unknown = on_unknown  # Called if a query finds no registered service.
 
     def record(self, answer: ZoneAnswer | LargeAnswer, scope: DnsScope | None) -> None:
         """Record that a client has looked up the services of an answer, unless it is NXDOMAIN."""
@@ -82,8 +76,7 @@ class Alias(msgspec.Struct, frozen=True, gc=False):
 
     question: Question
     record: bytes
-    answer: ZoneAnswer
-    """The answer from which ``record`` was chosen."""
+    answer: ZoneAnswer  # The answer from which `record` was chosen.
     scope: DnsScope | None
 
     @property
@@ -105,8 +98,8 @@ class Alias(msgspec.Struct, frozen=True, gc=False):
         return tuple(labels)
 
 
+# The encoded reply, a name to resolve first, or None if the query should be ignored.
 QueryResult = bytes | Question | Alias | None
-"""The encoded reply, a name to resolve first, or None if the query should be ignored."""
 
 
 class LargeQuery(msgspec.Struct, frozen=True, gc=False):
@@ -160,8 +153,7 @@ class Replies:
         self._now_s = now_s
         self._zone = zone
         self._random = random
-        self.recursion = RA if forwards else 0
-        """The RA (recursion available) flag of all replies, or 0."""
+        self.recursion = RA if forwards else 0  # The "recursion available" flag of all replies.
         self.cache = ReplyCache(catalog, zone, now_s)
 
     def reply(

@@ -31,48 +31,33 @@ from waypost._server.api.dns.message import Question
 from waypost._server.api.dns.zone import Zone, ZoneData
 from waypost._server.registry.namespaces import DnsScope
 
+# The record orders to cache for each reply. More orders spread the traffic more evenly across
+# instances, but use more memory.
 ORDERS: Final = 16
-"""The number of different record orders to cache for each reply.
 
-More orders spread the traffic more evenly across instances but use more memory.
-"""
-_RESHUFFLE_EVERY: Final = 8
-"""The number of times a cached reply is served before one of its record orders is replaced."""
-_RESHUFFLE_EVERY_IF_COSTLY: Final = 64
-"""The number of times a reply that is slow to shuffle is served before an order is replaced."""
-_SMALL_REPLY_BYTES: Final = 512
-"""The estimated size of a cached reply with at most one record."""
-_RECORD_BYTES: Final = 80
-"""The estimated size of one record in a cached reply."""
-TYPE_AND_CLASS_BYTES: Final = 4
-"""The size of the QTYPE and QCLASS fields, with which the question section ends."""
+_RESHUFFLE_EVERY: Final = 8  # A reply is served this often before one of its orders is replaced.
+_RESHUFFLE_EVERY_IF_COSTLY: Final = 64  # For a reply that is slow to shuffle.
+_SMALL_REPLY_BYTES: Final = 512  # The estimated size of a cached reply with at most one record.
+_RECORD_BYTES: Final = 80  # The estimated size of one record in a cached reply.
+TYPE_AND_CLASS_BYTES: Final = 4  # QTYPE and QCLASS, with which the question section ends.
 
+# Clients can query any number of distinct names, so the cache is cleared at this size.
 CACHE_ENTRIES_MAX: Final = 8_192
-"""The maximum number of cached replies.
 
-Clients can query any number of distinct names, so the cache needs a limit. It is cleared when the
-limit is reached.
-"""
+# How long the cache may grow before it is cleared, which frees the replies for unused names.
+# Rebuilding each reply once in this time costs little.
 CACHE_S: Final = 300.0
-"""How long the cache may grow before it is cleared, which frees the replies for unused names.
 
-Rebuilding each reply once in this time costs little.
-"""
+# The limit on the estimated size. Limiting the entries is not enough, because the cached
+# permutations of one large TCP reply can take 1 MiB.
 CACHE_BYTES_MAX: Final = 64 << 20
-"""The limit on the estimated size of the cache, in bytes.
 
-Limiting the number of entries is not enough, because the cached permutations of one large TCP reply
-can take 1 MiB.
-"""
+# How long a stale answer for a large service may be served. The time to build an answer is also
+# proportional to the instances, so this limits the share of CPU time spent on rebuilding.
 STALE_PER_INSTANCE_S: Final = 20e-6
-"""The time for which a stale answer for a large service may be served, in seconds per instance.
 
-The time to build an answer is also proportional to the number of instances. Scaling both in the
-same way limits the fraction of CPU time that is spent on rebuilding answers.
-"""
-
+# A query, and the scope (namespace and grants) of its client unless that sees everything.
 _Key = bytes | tuple[DnsScope, bytes]
-"""A query, and the scope (namespace and grants) of its client unless that sees everything."""
 
 
 class CachedReply:
@@ -96,28 +81,24 @@ class CachedReply:
         """Create a reply that has no order yet. ``size_limit`` is its maximum size in bytes."""
         self.question = question
         self.question_end = question.end
+        # The binary fields of the query, which follow the name.
         self.query_tail = query[question.end - TYPE_AND_CLASS_BYTES :]
-        """The binary fields of the query, which follow the name."""
         self.answer = answer
-        self.digest = b""
-        """The answer's digest, or b"" until an agent needs it."""
+        self.digest = b""  # The answer's digest, or b"" until an agent needs it.
 
-        self.revision = revision
-        """The latest catalog revision at which the reply is known to be correct."""
+        self.revision = revision  # The latest at which the reply is known to be correct.
         self.service_revisions = service_revisions
-        self.good_until_s = 0.0
-        """The monotonic time until which the reply may be served even if it is stale."""
+        self.good_until_s = 0.0  # Until this monotonic time, even a stale reply may be served.
 
+        # For each order, the header without the query id, and the bytes after the question.
         self.orders: list[tuple[bytes, bytes]] = []
-        """For each order, the header without the query id, and the bytes after the question."""
         self._drawn: dict[int, tuple[bytes, bytes]] = {}  # The results of ``draw``, by record
         self.served_count = 0
         self._size_limit = size_limit
 
         # If only a few of many records fit in the reply, sampling them is cheaper than shuffling.
         items = answer.items
-        self._cumulative_weights: list[float] = []
-        """The running total of the weights if the records are sampled, or else an empty list."""
+        self._cumulative_weights: list[float] = []  # Empty unless the records are sampled.
         is_sampled = len(items) > MANY and 2 * self._records_that_fit() < len(items)
         if is_sampled or answer.takes_one:
             self._cumulative_weights = list(itertools.accumulate(item.weight for item in items))
@@ -186,10 +167,8 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
     """The state of the node when a lookup began, which later shows if its answer is outdated."""
 
     revision: int
-    service_revisions: tuple[int | None, ...]
-    """The revision of each service that the answer depends on."""
-    generation: int
-    """The number of times that ``ReplyCache.forget`` had been called."""
+    service_revisions: tuple[int | None, ...]  # Of the services that the answer depends on.
+    generation: int  # The number of times that `ReplyCache.forget` had been called.
 
 
 class ReplyCache:
@@ -202,8 +181,8 @@ class ReplyCache:
         self._tcp_replies: dict[_Key, CachedReply] = {}
         self._bytes = 0
         self._cleared_s = now_s()
+        # Incremented by `forget`, so that a lookup that used outdated grants is not cached.
         self._generation = 0
-        """Incremented by ``forget``, so that a lookup that used outdated grants is not cached."""
 
     def find(self, data: bytes, over_tcp: bool, scope: DnsScope | None) -> CachedReply | None:
         """Return the cached reply to a query if it may be served."""

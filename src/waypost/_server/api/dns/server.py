@@ -50,18 +50,15 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport.tls_listener import listen_on_loopback
 from waypost.model._names import command_argument
 
+# How long a refusal is reported, unless a grant resolves it earlier.
 REPORTED_NS: Final = 600 * 1_000_000_000
-"""How long a refusal is reported, unless a grant resolves it earlier."""
 
 log = logging.getLogger("waypost.api.dns")
 
-_REFUSALS_PER_MINUTE: Final = 5
-"""How many refused names are logged. The number is small, because DNS needs no token."""
-_BIND_ATTEMPTS: Final = 16
-"""How many random TCP ports to try when looking for a port that is also free for UDP.
+_REFUSALS_PER_MINUTE: Final = 5  # Few refused names are logged, because DNS needs no token.
 
-Collisions are rare, so a few attempts are enough.
-"""
+# How many random TCP ports to try for one that is also free for UDP. Collisions are rare.
+_BIND_ATTEMPTS: Final = 16
 
 
 class _Refusal(NamedTuple):
@@ -82,8 +79,7 @@ class RefusedQueries:
         self._node = node
         self._zone = zone
         self._view = view
-        self._refusals: dict[str, _Refusal] = {}
-        """The refusals by service, oldest first."""
+        self._refusals: dict[str, _Refusal] = {}  # By service, oldest first.
 
     def note(self, query: bytes, address: str, *, is_remote: bool) -> None:
         """Record a refused query, if it is about a registered service."""
@@ -169,8 +165,8 @@ class DnsServer:
             ),
         )
 
+        # The namespace and grants of the clients on this node's ports, or None if they see all.
         self._scope: DnsScope | None = None
-        """The namespace and grants of the clients on this node's ports, or None if they see all."""
         self._reply_rate = ReplyRate(time.monotonic, random)
         self._datagrams: list[Datagrams[Question | Alias | LargeQuery]] = []
         self._servers: list[asyncio.Server] = []

@@ -18,16 +18,13 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import Overloaded
 
+# An idle connection is closed after this time. RFC 7766, section 6.2.3 recommends a timeout on the
+# order of seconds.
 IDLE_S: Final = 30.0
-"""The time after which an idle connection is closed.
 
-RFC 7766, section 6.2.3 recommends a timeout on the order of seconds.
-"""
+# Most queries use UDP, so a low limit is enough and leaves file descriptors for the other APIs.
 CONNECTIONS_MAX: Final = 1_000
-"""The maximum number of TCP connections.
 
-Most queries use UDP, so a low limit is enough and leaves file descriptors for the other APIs.
-"""
 _LENGTH: Final = struct.Struct("!H")
 
 
@@ -39,8 +36,7 @@ class DnsConnection(asyncio.Protocol):
         counts: DnsMetrics,
         connection_tracker: ConnectionTracker,
     ) -> None:
-        self._all = connections
-        """All open DNS connections, including this one."""
+        self._all = connections  # All open DNS connections, including this one.
         self._connection_tracker = connection_tracker
         self._client_info: ClientInfo
         self._network = ""
@@ -48,8 +44,7 @@ class DnsConnection(asyncio.Protocol):
         self._counts = counts
         self._buffer = bytearray()
         self._is_write_paused = False
-        self._is_held = False
-        """True between ``hold`` and ``release``, while the reply to a query is being built."""
+        self._is_held = False  # True between `hold` and `release`, while a reply is being built.
         self._transport: asyncio.Transport
         self._timer: asyncio.TimerHandle
         self.peer: tuple[Any, ...] = ()

@@ -22,70 +22,54 @@ from waypost._server.api.dns.message import QUERY_BYTES_MAX, write_truncated
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.runtime.scheduler import TIME_SLICE_S
 
+# The maximum sustained rate of replies to one client network. It equals about 850 full-size replies
+# per second, which is more than the resolvers in one network normally need.
 BYTES_PER_S: Final = 1 << 20
-"""The maximum sustained rate of replies to one client network, in bytes per second.
 
-This rate equals about 850 full-size replies per second, which is more than the resolvers in one
-network normally need.
-"""
+# The capacity of a token bucket, in seconds of traffic at `BYTES_PER_S`. One second is enough for
+# short bursts, but does not allow a sustained flood.
 BURST_S: Final = 1.0
-"""The capacity of a token bucket, in seconds of traffic at ``BYTES_PER_S``.
 
-One second is enough for short bursts but does not allow a sustained flood.
-"""
+# With this many client networks, all token buckets are reset. An attacker gains nothing by forcing
+# a reset, because filling the table takes more traffic than the reset would let through.
 NETWORKS_MAX: Final = 16_384
-"""The maximum number of client networks to track.
 
-All token buckets are reset when the limit is reached. An attacker gains nothing by forcing a reset,
-because filling the table takes more traffic than the reset would let through.
-"""
+# A /56 prefix is a typical allocation for one site. BIND uses the same default.
 _IPV6_NETWORK_BYTES: Final = 7
-"""The length of the prefix that identifies an IPv6 client network, in bytes.
-
-Seven bytes are a /56 prefix, which is a typical allocation for one site. BIND uses the same
-default.
-"""
 
 log = logging.getLogger("waypost.api.dns")
 
+# The most queries per event loop iteration. Batching reduces the overhead per query, and the limit
+# prevents DNS traffic from starving other tasks.
 BATCH: Final = 64
-"""The maximum number of queries to handle per event loop iteration.
 
-Batching reduces the overhead per query, and the limit prevents DNS traffic from starving other
-tasks.
-"""
+# The socket's receive buffer can then hold thousands of queries while the event loop is busy.
 RECEIVE_BYTES: Final = 4 << 20
-"""The requested size of the socket's receive buffer.
 
-The buffer can hold thousands of queries while the event loop is busy.
-"""
 Address = tuple[Any, ...]
-SourceAddress = list[tuple[int, int, bytes]]
-"""Ancillary data that sets a reply's source address, or an empty list to use the bound address."""
-Send = Callable[[bytes], None]
-type Finish[Pending] = Callable[[bytes, Pending, Address, Send], None]
-"""A callback for a query that cannot be answered at once.
 
-It takes the raw query, the pending work, the client's address and a function that sends the reply.
-"""
+# Ancillary data that sets a reply's source address, or an empty list to use the bound address.
+SourceAddress = list[tuple[int, int, bytes]]
+
+Send = Callable[[bytes], None]
+
+# A callback for a query that cannot be answered at once. It takes the raw query, the pending work,
+# the client's address and a function that sends the reply.
+type Finish[Pending] = Callable[[bytes, Pending, Address, Send], None]
 
 # Linux's socket options, which not every supported version of Python defines.
 _IP_PKTINFO: Final = 8
 _IPV6_RECVPKTINFO: Final = 49
 _IPV6_PKTINFO: Final = 50
+
+# `struct in_pktinfo`: the interface, the local address and the packet's destination.
 _INFO_V4: Final = struct.Struct("=i4s4s")
-"""``struct in_pktinfo``: the interface, the local address and the packet's destination."""
-_ANCILLARY_BYTES: Final = 64
-"""The size of the buffer for ancillary data.
 
-The buffer must hold one IPv4 or IPv6 packet info message.
-"""
+_ANCILLARY_BYTES: Final = 64  # Must hold one IPv4 or IPv6 packet info message.
+
+# Replies to loopback addresses are never rate limited. Most clients are local, so checking this
+# prefix inline saves a function call for most replies.
 _LOCAL: Final = "127."
-"""The prefix of IPv4 loopback addresses.
-
-Replies to these addresses are never rate limited. Most clients are local, so checking the prefix
-inline saves a function call for most replies.
-"""
 
 
 class ReplyRate:
@@ -104,8 +88,7 @@ class ReplyRate:
         """Create the limiter. ``random`` must return numbers in the range [0, 1)."""
         self._now_s = now_s
         self._random = random
-        self._full_at_s: dict[str | bytes, float] = {}
-        """The time at which each network's bucket will be full again."""
+        self._full_at_s: dict[str | bytes, float] = {}  # When each network's bucket is full again.
 
     def allowed(self, host: str, reply: bytes) -> bytes:
         """Apply the rate limit of the client's network and return the reply to send.

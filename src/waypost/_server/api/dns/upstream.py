@@ -54,25 +54,23 @@ from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.transport.dialer import NAME_TTL_S
 from waypost._server.transport.lookup_shares import LookupShares
 
+# The most CNAME records that are followed within the registry's domains, which ends a loop.
 CHAIN_MAX: Final = 8
-"""The most CNAME records that are followed within the registry's domains, which ends a loop."""
 
+# The most CNAME targets in an agent's copy of an answer. Each costs an upstream query.
 _TARGETS_MAX: Final = 8
-"""The number of CNAME targets in an agent's copy of an answer. Each costs an upstream query."""
-_TARGETS_S: Final = 0.3
-"""The timeout for those queries, which is shorter than the time that an agent waits."""
+
+_TARGETS_S: Final = 0.3  # The timeout for those queries. An agent waits longer.
 
 
 class Completion(NamedTuple):
     """The records that follow a CNAME record in a reply."""
 
     records: Sequence[bytes] = ()
-    is_cut: bool = False
-    """True if the target has more records than fit, so the client should use TCP."""
+    is_cut: bool = False  # The target has more records than fit, so the client should use TCP.
+    # False if the machine's resolver has failed. The client's resolver may still succeed.
     is_known: bool = True
-    """False if the machine's resolver has failed. The client's resolver may still succeed."""
-    services: tuple[str, ...] = ()
-    """The services that the records depend on."""
+    services: tuple[str, ...] = ()  # The services that the records depend on.
 
 
 class Upstream:

@@ -70,32 +70,27 @@ from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Record, dotted_name, is_resolvable
 
+# With older data, the node answers SERVFAIL instead of NXDOMAIN. The limit is longer than a leader
+# election, so that an election does not cause SERVFAIL answers.
 NEGATIVE_AGE_MS_MAX: Final = 10_000
-"""The maximum age of this node's data for which the node may still answer NXDOMAIN.
 
-With older data, the node answers SERVFAIL instead. The limit is longer than a leader election, so
-that an election does not cause SERVFAIL answers.
-"""
+# More could never fit in an answer. A TCP message holds at most 65,535 bytes, and the smallest
+# address record takes 16 bytes.
 RECORDS_MAX: Final = 4_096
-"""The maximum number of records per answer.
 
-More records could never fit. A TCP message holds at most 65,535 bytes, and the smallest address
-record takes 16 bytes.
-"""
-SRV_RECORDS_MAX: Final = 2_048
-"""The maximum number of SRV records per answer. More would not fit in a 64 KiB DNS message."""
-LARGE: Final = 1_000
-"""The instance count above which an answer is built in steps, because it takes over 10 ms."""
+SRV_RECORDS_MAX: Final = 2_048  # More would not fit in a 64 KiB message.
+LARGE: Final = 1_000  # With more instances, an answer takes over 10 ms, and is built in steps.
+
+# The approximate limit per answer if a rule splits calls among versions. SRV weights only give the
+# right proportions if the client receives all records, and this many fit in a TCP message.
 SPLIT_RECORDS_MAX: Final = 1_000
-"""The approximate maximum number of records per answer if a rule splits calls among versions.
 
-SRV weights only give the right proportions if the client receives all records of the answer. This
-many records fit in a TCP message.
-"""
 # A reply to a pick name has one record, so only the size of an agent's copy limits the choice.
 _PICK_RECORDS_MAX: Final = 10_000
+
+# Zone transfers are not supported, so the three SOA timers simply match Consul's defaults.
 _REFRESH_S: Final = 3600
-"""Zone transfers are not supported, so the three SOA timers simply match Consul's defaults."""
+
 _RETRY_S: Final = 600
 _EXPIRE_S: Final = 86_400
 
@@ -181,8 +176,7 @@ class Zone:
         self._settings = settings
         self.names = Names(settings.domains, settings.datacenter, other_sites)
         self._has_sites = bool(other_sites)
-        self.own_address: bytes | None = None
-        """This server's packed IP address, or None if it is unknown."""
+        self.own_address: bytes | None = None  # The packed IP address, or None if it is unknown.
 
     def answer(
         self, question: Question, scope: DnsScope | None = None

@@ -20,12 +20,9 @@ from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport import peer_frames
 from waypost.errors import Denied, Invalid, ProtocolViolation, Rejected
 
+# The target size of a backup chunk. Smaller chunks would need more round trips, and larger ones
+# would delay other responses on the connection.
 CHUNK_BYTES: Final = 1 << 18
-"""The target size of each backup chunk.
-
-Smaller chunks would need more round trips, and larger chunks would delay other responses on the
-connection.
-"""
 
 
 class Backup:

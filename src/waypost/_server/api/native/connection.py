@@ -44,12 +44,10 @@ from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.api.native")
 
+# How long a STANDING request keeps a connection open without HELLO. A deployed program sends one at
+# regular intervals, to ask whether a later deploy has stopped it. The limit is three intervals,
+# because a busy program may be late.
 _STANDING_IDLE_NS: Final = 3 * STANDING_INTERVAL_S * 1e9
-"""How long a STANDING request keeps a connection open without HELLO.
-
-A deployed program sends STANDING at regular intervals, to ask whether a later deploy has stopped
-it. The limit is three intervals, because a busy program may be late.
-"""
 
 
 class NativeConnection(FramedConnection):
@@ -95,12 +93,10 @@ class NativeConnection(FramedConnection):
         self._on_open = on_open
         self._on_close = on_close
         self._reader = FrameReader(REQUEST_BYTES_MAX)
-        self._unfinished_bytes = 0
-        """The size of the incomplete frame that counts toward the client's limit."""
+        self._unfinished_bytes = 0  # Of the incomplete frame. They count toward the client's limit.
         self._opened_ns = self.last_contact_ns
         self._is_node_stopping = False
-        self.is_going_away = False
-        """True if the client has been asked to move to another node."""
+        self.is_going_away = False  # The client has been asked to move to another node.
         self.handler = RequestHandler(self, node, features, agent_apis)
 
     # asyncio callbacks

@@ -22,35 +22,29 @@ from waypost.errors import (
     WaypostError,
 )
 
+# How long a closing connection stays open so that the client can read the final error. One second
+# is longer than a typical network round trip.
 LINGER_S: Final = 1.0
-"""How long a closing connection stays open so that the client can read the final error.
 
-One second is longer than a typical network round trip.
-"""
+# Above this many writes, the connection stops reading. This bounds the memory that one client can
+# use, and is high enough for clients that pipeline many writes.
 WRITES_UNDER_WAY_MAX: Final = 1_024
-"""The number of in-flight writes above which the connection stops reading.
 
-The limit bounds the memory that one client can use, and is high enough for clients that pipeline
-many writes.
-"""
+# The idle time after which the server pings a client, or repeats an unanswered ping. Connections
+# are checked once a second, so an idle client receives a ping every three seconds. With a longer
+# time, the client or the timer of its lease would send a ping first, which costs more.
 SILENT_MS: Final = 2_500
-"""The idle time after which the server pings a client, or repeats an unanswered ping.
 
-Connections are checked once a second, so an idle client receives a ping every three seconds. With a
-longer time, the client or the timer of its lease would send a ping first, which costs more.
-"""
-_FRAME_BYTES: Final = 128
-"""The approximate memory that a small request uses while it waits to be handled."""
+_FRAME_BYTES: Final = 128  # The approximate memory of a small request that waits to be handled.
+
+# The maximum payload of a TLS record. Buffered frames are flushed at this size, because a larger
+# write would not be more efficient.
 _TLS_RECORD_BYTES: Final = 16 << 10
-"""The maximum payload size of one TLS record.
 
-Buffered frames are flushed when they reach this size, because a larger write would not be more
-efficient.
-"""
+# The frames that a provider needs to stay registered. They do not wait behind reads.
 _URGENT_KINDS: Final = frozenset(
     (wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG, wire.AGENT_REPORT)
 )
-"""The frames that a provider needs to stay registered. They do not wait behind reads."""
 
 
 class FramedConnection(asyncio.Protocol, ABC):
@@ -92,44 +86,32 @@ class FramedConnection(asyncio.Protocol, ABC):
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._scheduler = scheduler()
+        # The frames that wait for reading to resume or for a time slice, in order.
         self._held_back: list[Frame] = []
-        """The frames that are waiting for reading to resume or for a time slice, in order."""
         self._writes_in_flight = 0
-        self._is_open = False
-        """True from the start of the connection until ``hang_up``, a handover or its loss."""
+        self._is_open = False  # True from the start until `hang_up`, a handover or a disconnect.
         self._is_building = False
         self._is_reading = True
-        self._is_resuming = False
-        """True while a call of ``_resume`` is scheduled."""
-        self._last_buffer_size = 0
-        """The size of the write buffer when ``_extend_idle_deadline`` last checked it."""
+        self._is_resuming = False  # A call of `_resume` is scheduled.
+        self._last_buffer_size = 0  # Of the write buffer, when `_extend_idle_deadline` last ran.
         self._outbox = bytearray()
+        # The latest chunk contained several requests, so responses are buffered and sent together.
         self._is_pipelining = False
-        """True if the most recently received chunk contained several requests.
-
-        In that case, responses are buffered and sent together.
-        """
         self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
         self.is_tls = False
-        self.is_slow = False
-        """True while the write buffer is full, because the client reads too slowly."""
-        self.was_reset = False
-        """True if the connection ended with an error."""
+        self.is_slow = False  # The write buffer is full, because the client reads too slowly.
+        self.was_reset = False  # The connection ended with an error.
         self.last_contact_ns = clock()
         self._pinged_ns = self.last_contact_ns
-        self.echoed = 0
-        """The most recent nonzero ping id that the client returned in a PONG frame."""
-        self.addresses: tuple[str, ...] = ()
-        """The addresses of the nodes that the client has received."""
+        self.echoed = 0  # The latest nonzero ping id that the client returned in a PONG frame.
+        self.addresses: tuple[str, ...] = ()  # The node addresses that the client has received.
+        # Whether the client has been told that this node is a prompt leader.
         self.is_leading = False
-        """Whether this node is a prompt leader, as far as the client has been told."""
+        # The body of a GOING frame ("move to another node") to send after the handshake. Before
+        # HELLO, the other side could be a node or an agent's tunnel, which would mistake GOING for
+        # the response to its first frame.
         self.unsent_going: bytes | None = None
-        """The body of a GOING frame ("move to another node") to send after the handshake.
-
-        Before HELLO, the other side could be a node or an agent's tunnel, which would mistake GOING
-        for the response to its first frame.
-        """
 
     @abstractmethod
     def _take(self, frames: list[Frame]) -> None:

@@ -40,6 +40,7 @@ from waypost.errors import (
 )
 from waypost.model._limits import CLIENT_CHARS_MAX
 
+# The admin-only requests, each with its description for "permission denied" messages.
 _ADMIN_ACTIONS: Final = {
     wire.CLUSTER: "view or change cluster members",
     wire.BACKUP: "take a snapshot",
@@ -48,7 +49,9 @@ _ADMIN_ACTIONS: Final = {
     wire.ACCESS_LOG: "read the access log",
     wire.APPLICATION: "read or write the record of an application",
 }
-"""A description of each admin-only request, for use in "permission denied" messages."""
+
+# The permission for these depends on the name of a service or a machine, so they are checked after
+# their body has been decoded.
 _PER_SERVICE_REQUESTS: Final = (
     wire.WATCH,
     wire.READY,
@@ -65,12 +68,9 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.AGENT_ACCOUNT,
     wire.AGENT_DNS,
 )
-"""The request kinds whose permission check depends on the name of a service or a machine.
 
-The name is in the request body, so these requests are checked after the body has been decoded.
-"""
+# These are allowed before the handshake is done.
 _FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, wire.STANDING, peer_frames.INVITED)
-"""The request kinds that are allowed before the handshake is done."""
 
 
 class RequestHandler:
@@ -108,17 +108,12 @@ class RequestHandler:
         self._backup = Backup(features.registry)
         self._logs = admin_requests.LogReader(features)
         self.is_handshake_done = False
+        # The time of the latest STANDING request before HELLO, if any. A connection without HELLO
+        # stays open as long as such requests keep arriving.
         self.standing_asked_ns: int | None = None
-        """The time of the latest STANDING request before HELLO, if any.
-
-        A connection without HELLO stays open as long as such requests keep arriving.
-        """
+        # The client id from HELLO, if any. Together with the frame id, it identifies a write, so
+        # that duplicates can be detected.
         self.client = ""
-        """The client id from the HELLO frame, if any.
-
-        The client id and the frame id together identify a write, so that duplicates can be
-        detected.
-        """
 
     def take(self, kind: int, frame_id: int, body: bytes) -> None:
         """Handle one frame. Raise ``ProtocolViolation`` if the connection must be closed."""

@@ -22,20 +22,15 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Rejected
 from waypost.model import validate_query, validate_service
 
+# The limit on the keys and values in an INSPECT response. It bounds the memory for one request, and
+# fits the mapping of 10,000 Dubbo interfaces.
 _INSPECTED_BYTES_MAX: Final = 1 << 20
-"""The maximum size of the keys and values in an INSPECT response.
 
-The limit bounds the memory for one request, and fits the mapping of 10,000 Dubbo interfaces.
-"""
+_TAG_BYTES: Final = 64  # The approximate memory of a decoded tag, in addition to its text.
 
-_TAG_BYTES: Final = 64
-"""The approximate memory that a decoded tag uses in addition to its text."""
+# With more instances in the catalog, the service list is built in a task that yields to the event
+# loop, so that other requests are not delayed.
 _LISTED_AT_ONCE: Final = 2_000
-"""The largest instance count for which the service list is built synchronously.
-
-If the catalog has more instances, the list is built in a task that periodically yields to the event
-loop, so that other requests are not delayed.
-"""
 
 
 def resolve(requester: Requester, frame_id: int, request: wire.Resolve) -> None:

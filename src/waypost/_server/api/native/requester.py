@@ -22,16 +22,13 @@ from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost.errors import Overloaded, Unavailable, WaypostError
 from waypost.model._limits import STRING_CHARS_MAX
 
+# With fewer running tasks, an urgent request's memory is not counted. An agent's report is the only
+# urgent request, and an agent sends one at a time.
 _URGENT_TASKS_MAX: Final = 4
-"""The number of running tasks below which an urgent request's memory is not counted.
 
-An agent's report is the only urgent request, and an agent sends one at a time.
-"""
-_TASK_BYTES: Final = 1_024
-"""The approximate memory that a waiting task uses."""
+_TASK_BYTES: Final = 1_024  # The approximate memory of a waiting task.
 
-Work = Callable[[], Coroutine[Any, Any, object]]
-"""An async function that returns the body of a response."""
+Work = Callable[[], Coroutine[Any, Any, object]]  # Returns the body of a response.
 
 
 class Requester:
@@ -55,19 +52,15 @@ class Requester:
         self.connection = connection
         self.node = node
         self.features = features
+        # None if the client is anonymous and authentication is not enforced.
         self.principal: Principal | None = None
-        """The principal, or None if the client is anonymous and authentication is not enforced."""
-        self.reads: ReadView
-        """The view of the local site."""
+        self.reads: ReadView  # Of the local site.
         self.reads_across_sites: ReadView
+        # The identity's stamp when this connection last requested a certificate for mutual TLS, or
+        # None if no identity has requested one here. The stamp is a value in all of an identity's
+        # certificates, and changing it revokes them.
         self.signed_stamp: str | None = None
-        """The identity's stamp when this connection last requested a certificate for mutual TLS.
-
-        The stamp is a value in all of an identity's certificates, and changing it revokes them.
-        This is None if no identity has requested a certificate on this connection.
-        """
-        self.tasks: set[asyncio.Task[None]] = set()
-        """The tasks of ``respond_later`` that are still running."""
+        self.tasks: set[asyncio.Task[None]] = set()  # The running tasks of `respond_later`.
 
     @property
     def address(self) -> str:

@@ -26,8 +26,8 @@ from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 from waypost.model._limits import DRAIN_MS_MAX
 
+# The approximate memory of a decoded report of attempts, per byte of its frame.
 _ATTEMPTS_FACTOR: Final = 4
-"""The approximate memory that a decoded report of attempts uses per byte of its frame."""
 
 
 def drain(requester: Requester, frame_id: int, body: bytes) -> None:

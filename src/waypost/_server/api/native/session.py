@@ -51,13 +51,11 @@ class ConnectionSession:
         self._handler = handler
         self._keeps_lease = False
         self.principal: Principal | None = None
-        self.id = ""
-        """The id under which the catalog stores the session, or "" if it is not attached."""
+        self.id = ""  # The session's id in the catalog, or "" if it is not attached.
         self.name = ""
-        self.attaching = ""
-        """The id of the session while its ATTACH request is in progress."""
+        self.attaching = ""  # The session's id while its ATTACH request is in progress.
+        # The error of the latest ATTACH request, which later registrations also receive.
         self.refusal: WaypostError | None = None
-        """The error of the latest ATTACH request, which later registrations also receive."""
 
     def attach(self, frame_id: int, attach: provider_wire.AttachSession) -> None:
         self.refusal = None

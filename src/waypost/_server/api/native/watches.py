@@ -39,15 +39,12 @@ from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import ServiceName, validate_service
 
-RULES_PER_FRAME: Final = 256
-"""The number of services per ``RULES`` frame. Even the largest rules then fit the frame limit."""
+RULES_PER_FRAME: Final = 256  # With this many services, even the largest rules fit a frame.
 
+# A snapshot frame ends at this size, even if it has room for more records. A full frame of very
+# large instances would exceed the frame limit of clients. One service could then break every watch
+# of all services, such as a site link or a sync.
 SNAPSHOT_PART_BYTES: Final = 1 << 20
-"""The size at which a snapshot frame ends, even if it has room for more records.
-
-A full frame of very large instances would exceed the frame limit of clients. One service could then
-break every watch of all services, such as a site link or a sync.
-"""
 
 
 class _ServiceRuleSender:
@@ -69,10 +66,9 @@ class _ServiceRuleSender:
         self._reads = reads
         self._service = service
         self.has_sent = False
-        self._rule: RoutingRule | None = None
-        """The rule in the latest RULE frame, or None if the service had no rule."""
+        self._rule: RoutingRule | None = None  # From the latest RULE frame. None means no rule.
+        # The settings that the client has. A resumed watch does not know them at first.
         self._call_settings = msgspec.UNSET if is_resumed else NO_CALL_SETTINGS
-        """The call settings that the client has. A resumed watch does not know them at first."""
 
     def send_if_changed(self, revision: int) -> None:
         """Send any new rule and call settings ahead of the event for ``revision``.
@@ -106,8 +102,8 @@ class _AllRulesSender:
         self._connection = connection
         self._id = watch_id
         self._reads = reads
+        # The services of the current snapshot whose rules have yet to be sent, if any.
         self._unsent: Iterator[ServiceName] | None = None
-        """The services of the current snapshot whose rules have yet to be sent, if any."""
 
     def begin_snapshot(self, services: Iterator[ServiceName]) -> None:
         self._unsent = services
@@ -231,22 +227,16 @@ class NativeWatch:
                 connection, watch_id, reads, service, is_resumed=is_resumed
             )
 
-        self._unsent_rows: _UnsentRows | None = None
-        """The snapshot that is being sent, if any."""
-        self._unsent_confirmation = 0
-        """The revision that the client is asked to confirm after that snapshot, or 0."""
+        self._unsent_rows: _UnsentRows | None = None  # The snapshot that is being sent, if any.
+        self._unsent_confirmation = 0  # The revision to have confirmed after that snapshot, or 0.
 
-        self.watcher: Watcher
-        """The registry's side of the watch, which ``NativeWatches.begin`` sets."""
-        self.size = 0
-        """The number of bytes that the watch counts toward its client's limit."""
+        self.watcher: Watcher  # The registry's side of the watch. `NativeWatches.begin` sets it.
+        self.size = 0  # The bytes that the watch counts toward its client's limit.
+        # The entry that lists the client as a caller of the service, if it is one.
         self.consumer: Consumer | None = None
-        """The entry that lists the client as a caller of the service, if it is one."""
+        # The client's grants when the watch started. None unless the watch covers all services and
+        # is filtered by those grants.
         self.filtering_grants: Grants | None = None
-        """The client's grants at the time when the watch started.
-
-        This is None unless the watch covers all services and is filtered by those grants.
-        """
 
     @property
     def is_slow(self) -> bool:
@@ -378,12 +368,10 @@ class NativeWatches:
         self._node = node
         self._open: dict[int, NativeWatch] = {}
         self._opened_ns = node.clock()
-        self._usage: Usage | None = None
-        """The counters that the watches count toward, or None if the client has no limits."""
+        self._usage: Usage | None = None  # None if the client has no limits.
+        # The client's grants restricted its reads when the latest watch began.
         self._was_limited = False
-        """True if the client's grants restricted its reads when the latest watch began."""
-        self._is_catching_up = False
-        """True while a call of ``catch_up`` is scheduled."""
+        self._is_catching_up = False  # A call of `catch_up` is scheduled.
 
     def poll_confirmations(self) -> bool:
         """Ask the client to confirm all updates that were sent. Return True if it has done so."""

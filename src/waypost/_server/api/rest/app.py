@@ -37,13 +37,13 @@ from waypost.model import PLAIN_QUERY, Revision
 
 _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
-_SERVICE: Final = "[^/]++(?:/[^/]++)?"
-"""The route pattern for a service name, which may have a ``namespace/`` prefix."""
+_SERVICE: Final = "[^/]++(?:/[^/]++)?"  # A service name, which may have a `namespace/` prefix.
 _NO_QUERY: Final = Parameters(b"", ())
-_NO_BODY: Final = (b"", b"{}", b"null")
-"""The bodies that HTTP libraries send in place of none."""
+_NO_BODY: Final = (b"", b"{}", b"null")  # What HTTP libraries send in place of no body.
+
+# Built on first use, so a node starts faster.
 _OPENAPI: Final = cache(partial(document, OPERATIONS))
-"""Returns the OpenAPI document. It is built on first use, to keep the start of a node fast."""
+
 _LINEARIZABLE: Final = b"consistency=linearizable"
 
 
@@ -52,10 +52,8 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 
     revision: Revision
     name: str
-    instances: bytes
-    """The JSON array of the instances."""
-    tag: str
-    """The ETag of the instances."""
+    instances: bytes  # A JSON array.
+    tag: str  # The ETag of the instances.
     headers: Headers
 
 
@@ -67,8 +65,8 @@ class RestApi(HttpApi[Operation]):
         super().__init__(router, reads)
         self.state = RestState(features, _OPENAPI)
         self._has_sites = bool(self.reads.site_names)
+        # The responses for small services, which `at_once` builds without a task.
         self._encoded: dict[str, _EncodedService] = {}
-        """The responses for small services, which ``at_once`` builds without a task."""
         # When a service that is in the cache is removed, drop its response.
         reads.on_removal(table=self._encoded, forget=self._encoded.pop)
 

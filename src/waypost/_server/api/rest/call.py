@@ -25,6 +25,7 @@ from waypost.model import (
     validate_service,
 )
 
+# The description and the JSON schema of each path parameter that `Call.of` reads.
 PATH_PARAMETERS: Final = {
     "service": (
         "The service name, optionally prefixed with a namespace and a slash.",
@@ -34,7 +35,6 @@ PATH_PARAMETERS: Final = {
     "check": ("The health check id.", ID_SCHEMA),
     "file": ("The name of a console script or style sheet.", ID_SCHEMA),
 }
-"""The description and the JSON schema of each path parameter that ``Call.of`` reads."""
 
 
 class RestState:
@@ -42,13 +42,11 @@ class RestState:
 
     def __init__(self, features: Features, openapi: Callable[[], bytes]) -> None:
         self.features = features
-        self.openapi = openapi
-        """Returns the encoded OpenAPI document. The first call is slow."""
+        self.openapi = openapi  # Returns the encoded document. The first call is slow.
         self.metrics = HttpMetrics()
         self.streams = EventStreams(features.registry.node.observers.roles)
         self.address_tests = BackgroundTests(features.reachability)
-        self.responses = SharedResponses()
-        """The encoded instances of large services."""
+        self.responses = SharedResponses()  # The encoded instances of large services.
 
 
 class Call(msgspec.Struct):
@@ -60,8 +58,7 @@ class Call(msgspec.Struct):
     reads: ReadView
     request: Request
     query: Parameters
-    name: str = ""
-    """The full name of the service in the path, before normalization."""
+    name: str = ""  # The full name of the service in the path, before normalization.
     service: ServiceName = ""
     id: str = ""
     file: str = ""
@@ -107,5 +104,5 @@ class Call(msgspec.Struct):
         return None if checks is None else self.features.checks.checks_from(self.sender, checks)
 
 
+# A handler also receives the decoded body if its operation declares one.
 Handler = Callable[Concatenate[Call, ...], Awaitable[Response]]
-"""A REST request handler. It also receives the decoded body if its operation declares one."""

@@ -38,10 +38,8 @@ CHECK_ID_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$"
 _HEADER_NAME: Final = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"
 _HEADER_VALUE: Final = rf"^[ -~]{{0,{HEADER_CHARS_MAX}}}$"
 _InARow = Meta(extra_json_schema={"minimum": 1, "maximum": IN_A_ROW_MAX})
-_HUGE_S: Final = 1e12
-"""A number of seconds above every valid duration."""
-_ROUND_UP_FROM_MS: Final = 1e6
-"""A duration above the minimum and below the maximum of every duration field."""
+_HUGE_S: Final = 1e12  # Above every valid duration.
+_ROUND_UP_FROM_MS: Final = 1e6  # Between the minimum and the maximum of every duration field.
 
 
 def _seconds(description: str, least_ms: int, most_ms: int, *, allows_zero: bool = False) -> Meta:
@@ -155,6 +153,8 @@ class _CheckDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
 
 
 _DEFAULT_CHECK: Final = _CheckDefinition(kind="manual")
+
+# The kinds of check that use each field, for the fields that not all kinds use.
 _KINDS_BY_FIELD: Final = {
     "method": ("http",),
     "headers": ("http",),
@@ -166,7 +166,6 @@ _KINDS_BY_FIELD: Final = {
     "tls": ("tcp", "grpc"),
     "ttl": ("ttl",),
 }
-"""The kinds of check that use each field, for the fields that not all kinds use."""
 
 
 class CheckBody(_CheckDefinition, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -71,8 +71,7 @@ CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
 
 # Writes
 
-_STARTED_AT_ONCE: Final = 100
-"""The number of batch items and their checks to propose in one step, which takes about 5 ms."""
+_STARTED_AT_ONCE: Final = 100  # Proposing this many batch items and checks takes about 5 ms.
 
 
 async def register(call: Call, body: Registration) -> Response:

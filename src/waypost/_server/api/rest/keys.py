@@ -18,11 +18,9 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
 from waypost.model import Revision, validate_namespace
 
+# A key listing includes values up to this size, and thus at most about 3 MiB of them.
 VALUE_BYTES_SHOWN: Final = 16_384
-"""The maximum size of a value that is included in a key listing.
 
-With this limit, a full listing contains at most about 3 MiB of values.
-"""
 _ALL_NAMESPACES: Final = "*"
 
 

@@ -14,17 +14,14 @@ from typing import Final
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively
 
-_SAMPLES_AT_ONCE: Final = 200
-"""The number of samples that are rendered in one step, which takes less than a millisecond."""
+_SAMPLES_AT_ONCE: Final = 200  # Rendering this many takes less than a millisecond.
 _NOT_FINITE: Final = {"inf": "+Inf", "-inf": "-Inf", "nan": "NaN"}
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
-BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
-"""The upper bounds of the latency histogram's buckets, in seconds.
 
-The smallest buckets measure cached reads, and the largest measure writes that wait for a leader
-election.
-"""
+# The upper bounds of the latency histogram's buckets. The smallest measure cached reads, and the
+# largest measure writes that wait for a leader election.
+BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
 
 
 async def exposition(metrics: Iterable[Metric]) -> bytes:
@@ -78,10 +75,9 @@ class HttpMetrics:
 
     def __init__(self) -> None:
         self._requests = defaultdict[tuple[str, str, int], int](int)
+        # The number of requests per bucket for each route. The extra bucket has no upper bound.
         self._latencies = defaultdict[str, list[int]](lambda: [0] * (len(BUCKETS_S) + 1))
-        """The number of requests per bucket for each route. The extra bucket has no upper bound."""
-        self._seconds = defaultdict[str, float](float)
-        """The sum of the latencies for each route."""
+        self._seconds = defaultdict[str, float](float)  # The sum of each route's latencies.
 
     def observe(self, route: str, method: str, status: int, seconds: float) -> None:
         self._requests[route, method, status] += 1

@@ -798,6 +798,8 @@ _NODE_OPERATIONS: Final = (
         responses={200: "application/json"},
     ),
 )
+
+# The operations under each heading of the reference.
 SECTIONS: Final = {
     "Services and instances": _SERVICE_OPERATIONS,
     "Health checks": _CHECK_OPERATIONS,
@@ -808,9 +810,11 @@ SECTIONS: Final = {
     "Node": _NODE_OPERATIONS,
     "History and the console": _CONSOLE_OPERATIONS,
 }
-"""The operations under each heading of the reference."""
+
 OPERATIONS: Final = tuple(operation for section in SECTIONS.values() for operation in section)
 
+# The handlers that accept the console's session cookie. `put_override` is left out on purpose. It
+# sets metadata, which can publish an instance under any name, and the console does not need it.
 CONSOLE_HANDLERS: Final = {
     *(operation.handler for operation in _CONSOLE_OPERATIONS),
     *(operation.handler for operation in _ROLLOUT_OPERATIONS),
@@ -826,8 +830,3 @@ CONSOLE_HANDLERS: Final = {
     traffic.set_weight,
     traffic.list_overrides,
 }
-"""The handlers that accept the console's session cookie.
-
-``put_override`` is left out on purpose. It sets metadata, which can publish an instance under any
-name, and the console does not need it.
-"""

@@ -39,19 +39,15 @@ SNAPSHOT_TYPE: Final = "application/vnd.waypost.snapshot"
 log = logging.getLogger("waypost.api.http")
 
 STREAMS_MAX: Final = FEEDS_MAX
+
+# The idle time after which a stream gets a bookmark, when only services that it does not watch are
+# changing. A bookmark contains only the current revision. It gives the client a recent revision to
+# resume from, and prevents proxies from closing the stream as idle.
 BOOKMARK_S: Final = 10.0
-"""The idle time after which a bookmark event is sent on a stream.
 
-This applies when only services that the client does not watch are changing. A bookmark contains
-only the current revision. It gives the client a recent revision to resume from, and prevents
-proxies from closing the stream as idle.
-"""
+# How long clients are asked to wait before they reconnect. Browsers wait a few seconds by default,
+# and a shorter delay lets watches resume sooner after a node restarts.
 RECONNECT_MS: Final = 1000
-"""The time that clients are asked to wait before reconnecting.
-
-Browsers wait a few seconds by default. A shorter delay lets watches resume sooner after a node
-restarts.
-"""
 
 _Roles = Mapping[ServiceName, ServiceRoles]
 _encode = msgspec.json.Encoder().encode
@@ -61,13 +57,11 @@ class EventStreams:
     """State shared by all event streams of a node."""
 
     def __init__(self, roles: RoleIndex) -> None:
-        self.roles = roles
-        """A cache of the roles of the watched services."""
+        self.roles = roles  # Caches the roles of the watched services.
         self.open = 0
-        self.closing = asyncio.Event()
-        """Set when the server stops."""
+        self.closing = asyncio.Event()  # Set when the server stops.
+        # The list that `encoded` has last encoded, with the result in `_latest_events`.
         self._latest_changes: list[Change] = []
-        """The list that ``encoded`` has last encoded, with the result in ``_latest_events``."""
         self._latest_events = b""
 
     def encoded(self, revision: Revision, changes: list[Change], roles: _Roles) -> bytes:
@@ -115,14 +109,10 @@ class EventStream:
         self._items = items
         self._first = first
         self._services = services
-        self._sent = client_revision
-        """The revision up to which the client has all events."""
+        self._sent = client_revision  # The client has all events up to this revision.
         self._resumed_at = node_revision
-        """The node's revision when the stream began."""
-        self._chunk = bytearray()
-        """The output that waits for ``_flush``."""
-        self._idle_at = 0.0
-        """The event loop time from which the stream is idle. Each write postpones it."""
+        self._chunk = bytearray()  # The output that waits for `_flush`.
+        self._idle_at = 0.0  # In event loop time. Each write postpones it.
 
     async def send(self, request: Request) -> None:
         """Send events until the client disconnects or the server stops."""

@@ -33,8 +33,8 @@ from waypost._server.runtime.chunking import cooperatively, in_slices, json_arra
 from waypost.errors import Invalid
 from waypost.model import Instance, ServiceName, validate_service
 
+# The names that need no escaping in JSON, and lack the "@" that precedes Traefik's provider.
 NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_./-]*")
-"""The names that need no escaping in JSON, and lack the "@" that precedes Traefik's provider."""
 
 
 async def traefik_configuration(call: Call) -> Response:

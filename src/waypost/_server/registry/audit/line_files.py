@@ -26,27 +26,21 @@ from waypost._base.os.files import create_directory, sync_file
 from waypost._server.tenants import tenant_of
 from waypost.model import Revision
 
+# An identity's name, and whether the share is the one for refused and repeated writes.
 _Share = tuple[bytes, bool]
-"""An identity's name, and whether the share is the one for refused and repeated writes."""
 
 log = logging.getLogger("waypost.audit")
 
+# A new file is started at this size. Files are small, so that merging the two oldest ones is quick
+# and discards little of the log.
 FILE_BYTES_MAX: Final = 16 << 20
-"""The file size at which a new log file is started.
 
-Files are small so that merging the two oldest files is quick and discards little of the log.
-"""
-FILES_MAX: Final = 8
-"""The number of files to retain, which limits each log to about 128 MiB of disk space."""
-_CHUNK_BYTES: Final = 1 << 20
-"""The read size for exporting a log, so that a whole file is never held in memory."""
-_BACKWARD_BYTES: Final = 16 << 10
-"""The read size for the newest lines. It is about one page of the console."""
+FILES_MAX: Final = 8  # Limits each log to about 128 MiB of disk space.
+_CHUNK_BYTES: Final = 1 << 20  # The read size for exports, which never hold a whole file in memory.
+_BACKWARD_BYTES: Final = 16 << 10  # The read size for the newest lines: about one console page.
+
+# How much of a file's end is searched for the last complete line. No line is this long.
 _LAST_BYTES: Final = 8 << 20
-"""The number of bytes at the end of a file that are searched for the last complete line.
-
-The value is larger than the longest possible line.
-"""
 
 
 class _LineStart(msgspec.Struct, gc=False):
@@ -73,13 +67,10 @@ class LineFiles:
         gaps. That line is appended to the merged file if it has gaps.
         """
         self._folder = folder
-        self.failure = ""
-        """The reason why the latest append failed, or "" if it succeeded."""
+        self.failure = ""  # Why the latest append failed, or "" if it succeeded.
         self._gaps_line = gaps_line
-        self._newest = ""
-        """The path of the file that was last appended to, or "" if it must be looked up."""
-        self.last_revision_at_start = self._repair()
-        """The revision of the last intact line when the directory was opened, or 0."""
+        self._newest = ""  # The path of the file last appended to, or "" if it must be looked up.
+        self.last_revision_at_start = self._repair()  # Of the last intact line, or 0.
 
     def lines(
         self, since: str, written: Future[None], *, newest_first: bool = False

@@ -58,25 +58,25 @@ from waypost._server.registry.audit.line_files import LineFiles, time_of
 from waypost.errors import Rejected
 from waypost.model import Revision
 
+# The word boundaries in a name like `SetHealth`.
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
-"""Matches the boundaries between the words of a class name such as ``SetHealth``."""
+
+# These fields of commands contain no secrets.
 _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
     *("subject", "issuer", "audience", "claims", "failure"),
     *("namespace", "is_drained"),
 }
-"""The command fields that are written to the audit log. These fields contain no secrets."""
+
+# These fields hold structs, which are also searched for `_LOGGED_FIELDS`.
 _NESTED_FIELDS: Final = ("register", "instance", "entry", "trust_rule")
-"""The command fields that hold nested structs, which are also searched for ``_LOGGED_FIELDS``."""
-_LOGGED_IF_FALSE: Final = ("is_enforced", "is_drained")
-"""The switches, which are logged even when they are turned off. Other empty fields are omitted."""
+
+_LOGGED_IF_FALSE: Final = ("is_enforced", "is_drained")  # Other empty fields are omitted.
 
 FOLDER: Final = "audit"
-_ABOUT_MAX: Final = 32
-"""The maximum number of subjects, such as key names, which keeps an access line short."""
-_ABOUT_CHARS_MAX: Final = 200
-"""The maximum length of a subject. Subjects come from clients, so longer ones are truncated."""
+_ABOUT_MAX: Final = 32  # The most subjects, such as key names, which keeps an access line short.
+_ABOUT_CHARS_MAX: Final = 200  # Subjects come from clients, so longer ones are truncated.
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
@@ -134,17 +134,13 @@ class AuditTrail:
         self._disk = ThreadPoolExecutor(1, "waypost-audit")
         self._audit_log = LineFiles(Path(data_dir) / FOLDER, _gaps_line)
         self._access_log = LineFiles(Path(data_dir) / FOLDER / "access")
+        # Earlier runs of the node have recorded the entries up to this revision. A node replays its
+        # log at startup, and must not record those entries again.
         self._recorded_revision: Revision = self._audit_log.last_revision_at_start
-        """The revision up to which earlier runs of the node have recorded the entries.
-
-        A node replays its log at startup, and must not record those entries again.
-        """
-        self._unwritten_lines: list[bytes] = []
-        """The encoded lines that wait for the next ``tick``, with one chunk per log entry."""
+        self._unwritten_lines: list[bytes] = []  # One chunk per log entry, until the next `tick`.
+        # Those that have not been written yet, by identity and kind of event.
         self._access_lines: dict[tuple[str, str], _AccessLine] = {}
-        """The access lines that have not been written yet, by identity and kind of event."""
-        self._minute = wall_ms() // 60_000
-        """The current minute since the Unix epoch. Each new minute writes the access lines."""
+        self._minute = wall_ms() // 60_000  # Each new minute writes the access lines.
 
     def resume(self, last: Revision) -> None:
         """Make sure that every entry after ``last``, the end of the replicated log, is recorded.

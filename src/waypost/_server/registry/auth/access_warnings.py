@@ -34,8 +34,7 @@ class AccessWarnings:
     def __init__(self, node: Node, clients: SeenClients) -> None:
         self._node = node
         self._clients = clients
-        self._exposed: dict[str, _Exposure] = {}
-        """The tokens that were sent in plaintext, by identity name."""
+        self._exposed: dict[str, _Exposure] = {}  # The tokens sent in plaintext, by identity.
 
     def exposed(self, principal: Principal, address: str) -> None:
         """Record that a token was sent in plaintext.

@@ -45,13 +45,13 @@ from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import Files
 from waypost.errors import Denied, Unauthenticated, WaypostError
 
+# The advice for a protocol without a TLS port of its own. The part after '#' turns TLS on.
 _USE_FINGERPRINT: Final = (
     "Use the full connection string printed by 'waypost allow', including the part after '#'."
 )
-"""The advice for a protocol without a TLS port of its own. The part after '#' turns TLS on."""
 
+# Hashes the tokens of deferred requests. A busy node defers many requests of few identities.
 _recent_sha256_of: Final = lru_cache(64)(sha256_of)
-"""Hashes the tokens of deferred requests. A busy node defers many requests of few identities."""
 
 NATIVE: Final = "native"
 
@@ -106,22 +106,14 @@ class ClientInfo(Holder):
         super().__init__(connection_tracker, protocol)
         self._tracker = connection_tracker
         self.address = address
-        self.fingerprint = ""
-        """The fingerprint of the cluster secret that the TLS handshake has used, if any."""
-        self.client_id = ""
-        """The id that a native client uses on all of its connections."""
-        self.is_exposed = is_exposed
-        """True if the connection comes from another machine and does not use TLS."""
-        self.is_relayed = False
-        """Whether the client is a proxy that sends requests on behalf of other clients."""
+        self.fingerprint = ""  # Of the cluster secret that the TLS handshake has used, if any.
+        self.client_id = ""  # A native client uses the same id on all of its connections.
+        self.is_exposed = is_exposed  # The connection comes from another machine without TLS.
+        self.is_relayed = False  # The client is a proxy that sends the requests of other clients.
         self.principal: Principal | None = None
-        self.is_counted = False
-        """True if the connection counts toward the limits of a principal."""
+        self.is_counted = False  # The connection counts toward the limits of a principal.
+        # Why the client would be rejected if authentication were enforced, or "" if it would not.
         self.insecure_reason = ""
-        """The reason why this client would be rejected if authentication were enforced.
-
-        It is empty if the client would be accepted.
-        """
 
     # Authentication
 
@@ -344,10 +336,10 @@ class ConnectionTracker(Holdings):
             self.clients = SeenClients(node, self.present, clock)
             self.departures = Departures(node)
             self.warnings = AccessWarnings(node, self.clients)
+        # Instructions for switching a client to TLS, for each protocol that has a TLS port.
         self.ways_to_tls: dict[str, str] = {}
-        """Instructions for switching a client to TLS, for each protocol that has a TLS port."""
+        # These receive the identity of each expired token that is refused.
         self.on_expired_token: list[Callable[[str], None]] = []
-        """Callbacks that receive the identity of each expired token that is refused."""
         self.accounts = AccountTable(limits, self._ledger, node)
 
     @property
@@ -473,10 +465,9 @@ class AccountTable:
         self.limits = limits
         self._ledger = ledger
         self._node = node
-        self._by_identity: dict[str, Usage] = {}
-        """The counters of identities, which are kept between their connections."""
+        self._by_identity: dict[str, Usage] = {}  # Kept between an identity's connections.
+        # The counters from `usage_of_account`, which vanish with their last reference.
         self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
-        """The counters from ``usage_of_account``, which vanish with their last reference."""
 
     def network_of(self, address: str) -> str:
         """Return the key that groups the clients at an address.

@@ -33,8 +33,10 @@ from waypost._server.transport.fd_limits import Files
 from waypost.errors import Overloaded
 
 _CONNECTIONS: Final = "connections"
+
+# The limits of these resources apply to each tenant separately. Tenants share all other limits.
 _PER_TENANT: Final = (_CONNECTIONS, UNFINISHED, WATCHED)
-"""The resources whose limit applies to each tenant separately. Tenants share all other limits."""
+
 _TOKENLESS_TENANT: Final = tenant_of(account_at(""))
 
 
@@ -66,26 +68,19 @@ class Holder(ABC):
 
     def __init__(self, holdings: Holdings, protocol: str) -> None:
         self._holdings = holdings
-        self._has_left = False
-        """Whether ``leave`` has been called, after which nothing is counted any more."""
-        self._units_usage: Usage | None = None
-        """The usage that counts this connection's units, if any."""
+        self._has_left = False  # After `leave`, nothing is counted any more.
+        self._units_usage: Usage | None = None  # Counts this connection's units, if any.
+        # The usage that counts the bytes, and their number, for `UNFINISHED` and `WATCHED`.
         self._held_bytes: dict[str, tuple[Usage, int]] = {}
-        """The usage that counts the bytes, and their number, for ``UNFINISHED`` and ``WATCHED``."""
-        self._unread_usage: Usage | None = None
-        """The usage that counts the client's unread responses, or None if none are counted."""
+        self._unread_usage: Usage | None = None  # Counts the unread responses, if any are counted.
         self.protocol = protocol
         self.transport: asyncio.BaseTransport | None = None
+        # Refuses the current request, closes the connection and returns True, or returns False if
+        # it cannot do that now. Only HTTP connections have such a function.
         self.try_refuse_request: Callable[[], bool] | None = None
-        """A function that refuses the current request, closes the connection and returns True.
-
-        It returns False if it cannot do that now. Only HTTP connections have such a function.
-        """
+        # The connection has ended in a way that the client may not have noticed. The client may
+        # then still call the instances that it knows, so a drain waits for it.
         self.is_dropped = False
-        """Whether the connection has ended in a way that the client may not have noticed.
-
-        The client may then still call the instances that it knows, so a drain waits for it.
-        """
 
     @property
     @abstractmethod
@@ -297,20 +292,15 @@ class Holdings:
         self.limits = limits
         self.files = files
         self.clock = clock
+        # One for each tenant that may have unread responses. `tick` checks them.
         self.with_unread: set[UnreadResponses] = set()
-        """The ``UnreadResponses`` of each tenant that may have any, which ``tick`` checks."""
-        self.capacities: dict[str, int] = {}
-        """The maximum number of connections of each protocol that has such a limit."""
+        self.capacities: dict[str, int] = {}  # The connection limit of each protocol that has one.
+        # The connections without a token that hold each resource, by account and resource. Each
+        # inner dict is an ordered set, with the oldest connection first.
         self.displaceable: dict[tuple[str, str], dict[Holder, None]] = {}
-        """The connections without a token that hold each resource, by account and resource.
-
-        Each inner dict is an ordered set, with the oldest connection first.
-        """
+        # The connections whose units are still counted for a request that has ended.
+        # `ClientInfo.forget` adds them. Their next request or `release_lapsed` removes them.
         self.lapsed: set[Holder] = set()
-        """The connections whose units are still counted for a request that has ended.
-
-        ``ClientInfo.forget`` adds them. Their next request or ``release_lapsed`` removes them.
-        """
         self._ledger = Ledger(clock)
 
     def tick(self, now_ns: int) -> None:

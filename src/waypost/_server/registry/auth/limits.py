@@ -26,46 +26,43 @@ from waypost._server.registry.writes.admission import BYTES_WAITING_MAX, COMMAND
 from waypost._server.tenants import SharedLimit, describe, fair_room, tenant_of
 from waypost.errors import Overloaded
 
-USE_ANOTHER_NODE: Final = "use another node"
-"""The remedy for a limit that an operator cannot raise."""
+USE_ANOTHER_NODE: Final = "use another node"  # The remedy for a limit that cannot be raised.
 
+# One tenant's limits on pending writes leave most of the queue to others.
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
-"""The maximum number of pending commands per tenant, which leaves most of the queue to others."""
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
-"""The maximum total size of the pending commands of one tenant, for the same reason."""
-_ALL_TENANTS_FACTOR: Final = 3
-"""How many times one tenant's limits on pending writes all tenants may use together.
 
-Together, they then stay below the level at which ``admission`` rejects everyone's requests.
-"""
-_SECOND_NS: Final = 1_000_000_000
-"""The minimum length of a window."""
+# All tenants together may use this multiple of those limits. They then stay below the level at
+# which `admission` rejects everyone's requests.
+_ALL_TENANTS_FACTOR: Final = 3
+
+_SECOND_NS: Final = 1_000_000_000  # The minimum length of a window.
 
 FILES: Final = "file descriptors"
 UNFINISHED: Final = "bytes of unfinished requests"
+
+# The limit on one tenant's partially received requests. It allows several large requests, but
+# prevents a client from exhausting memory with slow uploads.
 UNFINISHED_BYTES_MAX: Final = 16 << 20
-"""The maximum total size of the partially received requests of one tenant.
 
-The limit allows several large requests, but prevents a client from exhausting memory with slow
-uploads.
-"""
+# The names and filters of watches, subscriptions and waiting reads. `Limits.bytes` applies.
 WATCHED: Final = "bytes of watches"
-"""The names and filters of watches, subscriptions and waiting reads. ``Limits.bytes`` applies."""
-LOCKED_BYTES_PER_MINUTE: Final = 16 << 20
-"""The total size of the keys that one tenant may lock per minute.
 
-The catalog remembers a key for up to a minute after its lock is lost, without counting it toward a
-quota. The limit allows about a thousand locks per second.
-"""
+# The total size of the keys that one tenant may lock, enough for about a thousand locks per second.
+# The catalog remembers a key for up to a minute after its lock is lost, without counting it toward
+# a quota.
+LOCKED_BYTES_PER_MINUTE: Final = 16 << 20
+
 _LOCKED: Final = "bytes of newly locked keys per minute"
 _MINUTE_NS: Final = 60_000_000_000
+
+# How an operator can raise the limit of a resource, where that is possible.
 _REMEDIES: Final = {
     "connections": "start the nodes with --limit connections=N",
     "watches": "start the nodes with --limit watches=N",
     WATCHED: "start the nodes with --limit bytes=N",
     FILES: "raise the node's open-file limit",
 }
-"""How an operator can raise the limit of a resource, for the resources where that is possible."""
 
 
 class PendingWrites:
@@ -87,10 +84,8 @@ class TenantState:
     def __init__(self, now_ns: int, writes: int) -> None:
         self.pending = PendingWrites()
         self.unread = UnreadResponses()
-        self.window_start_ns = now_ns
-        """The start of the current period of the write rate limit, which is called a window."""
-        self.writes_left = writes
-        """The commands that remain in this window. A large write can make the number negative."""
+        self.window_start_ns = now_ns  # A window is one period of the write rate limit.
+        self.writes_left = writes  # Commands in this window. A large write can make it negative.
 
 
 class Ledger:
@@ -99,12 +94,10 @@ class Ledger:
     def __init__(self, clock: Callable[[], int]) -> None:
         self.clock = clock
         self.pending = PendingWrites()
-        self.resources: dict[str, SharedLimit] = {}
-        """The units that each account holds, by the name of the resource."""
+        self.resources: dict[str, SharedLimit] = {}  # The units of each account, by resource name.
+        # A tenant's state exists while one of its accounts has a `Usage`.
         self.tenants = WeakValueDictionary[str, TenantState]()
-        """The state of each tenant, which exists while one of its accounts has a ``Usage``."""
-        self.locked_minute = 0
-        """The minute of the clock for which newly locked keys are currently counted."""
+        self.locked_minute = 0  # The clock's minute for which newly locked keys are being counted.
 
 
 def limit_reached(
@@ -157,14 +150,11 @@ class WriteUsage:
         self._is_subject = tenant_name != account
         self._tenant = tenant
         self._ledger = ledger
-        self._rate_max = rate_max
-        """The tenant's budget of commands for each window."""
+        self._rate_max = rate_max  # The tenant's budget of commands for each window.
         self._pending_commands = 0
         self._pending_bytes = 0
-        self._last_window_ns = 0
-        """The start of the window in which this subject last wrote."""
-        self._written = 0
-        """The commands that this subject wrote in that window. A new window starts from zero."""
+        self._last_window_ns = 0  # The start of the window in which this subject last wrote.
+        self._written = 0  # Its commands in that window. A new window starts from zero.
 
     def is_far_from_limits(self, commands: int, size: int) -> bool:
         """Return True if ``begin`` would accept these commands, even as separate writes."""
@@ -297,15 +287,12 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     instances: int = 10_000
     checks: int = 10_000
     bytes: int = 64 << 20
-    connections: int = 16_384
-    """The maximum number of connections, which allows for the agents of 5,000 machines."""
+    connections: int = 16_384  # Allows for the agents of 5,000 machines.
     watches: int = 100_000
+    # Commands per second. The default is more than a node handles in separate requests, so it only
+    # caps bulk writes. The limit on pending commands, not this rate, keeps the write queue
+    # available to other tenants.
     writes: int = 250_000
-    """The maximum number of commands per second.
-
-    The default is more than a node handles in separate requests, so it only caps bulk writes. The
-    limit on pending commands, not this rate, keeps the write queue available to other tenants.
-    """
 
 
 class Usage:
@@ -320,8 +307,7 @@ class Usage:
         tenant = ledger.tenants.setdefault(
             self._tenant_name, TenantState(ledger.clock(), limits.writes)
         )
-        self.unread = tenant.unread
-        """The responses that the clients of the whole tenant have not read yet."""
+        self.unread = tenant.unread  # The unread responses of the whole tenant.
         self.writes = WriteUsage(account, self._tenant_name, tenant, ledger, limits.writes)
 
     def take(

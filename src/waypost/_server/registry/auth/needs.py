@@ -25,13 +25,11 @@ from waypost._base.protocol.native.commands import (
 )
 from waypost.model import ServiceName
 
+# The number of an action, and a verb phrase that describes it in messages. The number is the kind
+# of a native request, or negative for an action that has no such request.
 Action = tuple[int, str]
-"""The number of an action, and a verb phrase that describes it in messages.
 
-The number is the kind of a native request. Actions that have no such request get a negative number.
-"""
-Need = tuple[Action, str]
-"""An action, and the name of its service, machine or key if it has one."""
+Need = tuple[Action, str]  # An action, and the name of its service, machine or key if it has one.
 
 RESOLVE: Final = wire.RESOLVE, "resolve"
 UPDATE: Final = wire.DRAIN, "update"
@@ -42,12 +40,11 @@ READ_KEYS: Final = -4, "read the keys under"
 WRITE_KEY: Final = -5, "write the key"
 LOCK: Final = -6, "hold the lock session"
 
+# The most services, and the most other needs, that are recorded for a client. It limits memory.
 NEEDS_MAX: Final = 256
-"""The number of services, and of other needs, that are recorded for a client. It limits memory."""
-_EARLIER_MAX: Final = 2 * NEEDS_MAX
-"""The number of older needs that are kept. Services and other needs share one table there."""
-_NAME_CHARS_MAX: Final = 1_024
-"""The longest name that is recorded. A read can name a service or key that cannot exist."""
+
+_EARLIER_MAX: Final = 2 * NEEDS_MAX  # Older services and other needs share one table.
+_NAME_CHARS_MAX: Final = 1_024  # A read can name a service or key that cannot exist.
 
 
 class Needs:
@@ -62,10 +59,10 @@ class Needs:
     def __init__(self) -> None:
         self.resolved: dict[ServiceName, None] = {}
         self._others: dict[Need, None] = {}
+        # The older needs, each with the time at which `expire` last moved it here.
         self._earlier: dict[Need, int] = {}
-        """The older needs, each with the time at which ``expire`` last moved it here."""
+        # The services of each open `watching` block.
         self._watched: dict[object, Collection[ServiceName]] = {}
-        """The services of each open ``watching`` block."""
 
     def add(self, action: Action, name: str = "") -> None:
         if len(name) > _NAME_CHARS_MAX:

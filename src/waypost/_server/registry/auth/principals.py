@@ -56,19 +56,15 @@ from waypost._server.transport.allowed_addresses import ANYWHERE
 from waypost.errors import Denied, Overloaded, TokenExpired, Unauthenticated, WaypostError
 from waypost.model import ServiceName
 
-SOCKET: Final = "socket"
-"""The protocol name for requests that arrive on the node's Unix socket."""
+SOCKET: Final = "socket"  # The protocol of requests that arrive on the node's Unix socket.
+
+# Most principals write to only a few services. This bounds the memory of those that write to many.
 _PERMISSION_CACHE_MAX: Final = 1_024
-"""The maximum number of cached permission checks per principal.
 
-Most clients write to only a few services. The limit bounds memory use for clients that write to
-many services.
-"""
+# How often a write is retried because its identity has changed. Each retry adds an entry to the
+# catalog's table for deduplication.
 _RETRIES_MAX: Final = 16
-"""How often a write is retried because its identity has changed.
 
-Each retry adds an entry to the catalog's table for deduplication.
-"""
 MISSING_TOKEN: Final = f"Authentication required. {NEEDS_TOKEN}"
 UNKNOWN_TOKEN: Final = (
     "The token is unknown. It was revoked or replaced, or it belongs to another registry. If it "
@@ -134,27 +130,21 @@ class Principal:
         self._writes = writes
         self.sha256 = sha256
         self._name = name
-        self._role: Callable[[Identity], Identity] | None = None
-        """The function that was passed to ``acting_as``, if any."""
+        self._role: Callable[[Identity], Identity] | None = None  # From `acting_as`, if any.
         self.identity: Identity
         self.protocol = ""
-        self.address = ""
-        """The client's host. The audit log records it together with the protocol."""
+        self.address = ""  # The client's host, which the audit log records with the protocol.
+        # Requests are checked against the identity's grants. This already happens in mixed mode,
+        # where tokens are still optional, so that operators notice a missing grant before they
+        # enforce authentication.
         self.is_limited = False
-        """True if requests are checked against the identity's grants.
-
-        Grants are already checked in mixed mode, where tokens are still optional, so that operators
-        notice a missing grant before they enforce authentication.
-        """
-        self.usage: Usage | None = None
-        """The counters that track this principal's resource usage, or None if no limits apply."""
+        self.usage: Usage | None = None  # None if no limits apply.
         self.needs = Needs()
         self.last_request = LastRequest()
-        self.session = ""
-        """The session that is attached to the client's native connection, if any."""
+        self.session = ""  # The one attached to the client's native connection, if any.
         self._acts_for: ActFor | None = None
+        # The commands allowed since the last `refresh`, keyed by `permission_cache_key`.
         self._allowed: set[tuple[str, str]] = set()
-        """The commands allowed since the last ``refresh``, keyed by ``permission_cache_key``."""
         self.refresh()
 
     @property
@@ -351,17 +341,12 @@ class OperatorPrincipal(Principal):
     ) -> None:
         """Create the principal. A ``token`` is valid while one of ``keys`` verifies it."""
         self._keys = keys
+        # This operator's changes to the cluster secret that are in progress. Such a change
+        # invalidates the token, which is not rechecked meanwhile, so that the operator still
+        # receives the response.
         self.changes_of_secret = 0
-        """The number of changes to the cluster secret that this operator has in progress.
-
-        Changing the secret invalidates the operator's token. The token is therefore not rechecked
-        while this count is nonzero, so that the operator still receives the response.
-        """
+        # Empty if no token is required. It is invalid once the secret that signed it is replaced.
         self._token = token
-        """The operator token, or an empty string if no token is required.
-
-        The token becomes invalid when the cluster secret that signed it is replaced.
-        """
         super().__init__(writes, sha256_of(token))
         self.protocol = protocol
         self.address = "" if uid == NO_USER else f"uid {uid}"
@@ -496,10 +481,11 @@ def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal
     return OperatorPrincipal(node.writes, token, node.keys, uid=uid)
 
 
+# The principal of the current task, whose permissions `NodeRegistry.write` checks.
 PRINCIPAL: Final[ContextVar[Principal | None]] = ContextVar("principal", default=None)
-"""The principal of the current task. ``NodeRegistry.write`` checks this principal's permissions."""
+
+# The protocol of the current request, which the change history records.
 PROTOCOL: Final[ContextVar[str]] = ContextVar("protocol", default="")
-"""The protocol on which the current request arrived. The change history records this value."""
 
 
 def origin_of(address: str, principal: Principal | None) -> str:

@@ -28,31 +28,27 @@ from waypost.model import ServiceName, namespace_of, qualified
 HTTP: Final = "http"
 NO_TOKEN: Final = "without a token"
 NO_TLS: Final = "without TLS"
+
+# How long a polling client counts after its last request. This must exceed the longest polling
+# interval, which is Prometheus's minute.
 RECENT_S: Final = 70
-"""How long a polling client counts after its last request.
 
-The value must exceed the longest polling interval, which is Prometheus's minute.
-"""
+# How long an identity's HTTP needs are kept while it has a request open. This is longer than a
+# blocking query can wait.
 _BLOCKING_S: Final = 660
-"""How long an identity's HTTP needs are kept while it has a request open.
 
-The value is longer than a blocking query can wait.
-"""
-_EXPIRE_EVERY_NS: Final = 5_000_000_000
-"""How often old entries are removed. Each removal scans all connections."""
+_EXPIRE_EVERY_NS: Final = 5_000_000_000  # Each removal of old entries scans all connections.
+
+# The most polling clients, so that a network scan cannot exhaust memory. Alerts depend on them, so
+# each tenant has a share.
 _RECENT_MAX: Final = 8_192
-"""The maximum number of polling clients, so that a network scan cannot exhaust memory.
 
-Alerts depend on them, so each tenant has a share.
-"""
-_SHOWN_MAX: Final = 20
-"""The maximum number of clients in a message, which keeps the message readable."""
+_SHOWN_MAX: Final = 20  # A message with more clients would be hard to read.
 
+# The identity, address, protocol, insecure reason and token hash of a polling client.
 _Key = tuple[str, str, str, str, bytes]
-"""The identity, address, protocol, insecure reason and token hash of a polling client."""
 
-_DEPARTED_MAX: Final = 1_024
-"""The maximum number of closed connections whose lookups are kept. It limits memory."""
+_DEPARTED_MAX: Final = 1_024  # Limits the memory for the lookups of closed connections.
 
 
 def is_dns_local_only(catalog: Catalog) -> bool:
@@ -74,11 +70,11 @@ class DnsNeeds:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # The services of the latest DNS queries, each with the namespace of its client.
         self.lookups: dict[tuple[ServiceName, ...], str] = {}
-        """The services of the latest DNS queries, each with the namespace of its client."""
         self.needs = Needs()
+        # The address of the latest client on another machine that was served, and the time.
         self.latest_remote: tuple[str, int] | None = None
-        """The address of the latest client on another machine that was served, and the time."""
 
     def collect(self) -> None:
         """Move the queries from ``lookups`` into ``needs``."""
@@ -139,20 +135,14 @@ class SeenClients:
         self._node = node
         self._present = present
         self.clock = clock
+        # The polling clients, each with the time and the principal of its last request. The
+        # principal refers to the same `LastRequest`, so that `ClientInfo.forget` can update the
+        # time without a lookup.
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
-        """The polling clients, each with the time and the principal of its last request.
-
-        The principal refers to the same ``LastRequest``, so that ``ClientInfo.forget`` can update
-        the time without a lookup.
-        """
-        self._shares = SharedLimit(_RECENT_MAX)
-        """Divides the entries of ``_recent`` among the tenants."""
+        self._shares = SharedLimit(_RECENT_MAX)  # Divides `_recent` among the tenants.
+        # By identity. An entry lasts while a principal refers to it, such as the principal of an
+        # open request or one in `_recent`.
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
-        """The needs of each identity's HTTP requests.
-
-        An entry lasts while a principal refers to it, such as the principal of an open request or
-        one in ``_recent``.
-        """
         self.dns = DnsNeeds(node)
         self._expired_ns = clock()
         node.on_second.append(self._expire)
@@ -324,8 +314,7 @@ class Departures:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.by_tenant: dict[str, dict[str, SeenClient]] = {}
-        """The clients by tenant and then by client id, oldest first."""
+        self.by_tenant: dict[str, dict[str, SeenClient]] = {}  # Then by client id, oldest first.
 
     def add(self, client: ClientDescription) -> None:
         """Keep a native client's lookups, because its next connection starts without any."""

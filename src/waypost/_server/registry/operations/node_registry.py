@@ -69,15 +69,12 @@ class NodeRegistry:
         self._addresses: Mapping[str, str] = {} if addresses is None else addresses
         self.cluster_version = ClusterVersion(node)
         self.rollback = RollbackDetector(node)
+        # This view checks no permissions. Use it only to build caches that all principals share.
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
-        """A view without permission checks. Use it only to build caches that all principals share.
-        """
 
         leases = Leases(node, self._writer, self.unfiltered)
-        self.register = leases.register
-        """Register an instance that is permanent or has a lease (see ``Leases.register``)."""
+        self.register = leases.register  # For an instance that is permanent or has a lease.
         self.renew = leases.renew
-        """Renew the lease of an instance (see ``Leases.renew``)."""
         self.admin = AdminOperations(node, self.cluster_version, self.write)
 
         self.files = Files()

@@ -45,10 +45,10 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 _LEAVING: Final = frozenset((Deregister, Detach, RemoveMachine))
 _REGISTERING: Final = frozenset((Attach, Register, RegisterChecked, PutNode, PutCheck))
+
+# A combined write must fit into an entry with others. Its cost is its commands and checks.
 _COMBINED_COST_MAX: Final = COMMANDS_PER_WRITE_MAX // 4
-"""The most commands and checks in a combined write, which must fit into an entry with others."""
 _COMBINED_BYTES_MAX: Final = BATCH_BYTES_MAX // 4
-"""The maximum size of a combined write, for the same reason."""
 
 Done = asyncio.Future[Outcomes]
 
@@ -87,12 +87,9 @@ class Writer:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
+        # The registrations of this event loop iteration, by sender: a client's usage counters, the
+        # `ActFor` command that names its identity in the log, and its protocol.
         self._open: dict[tuple[Usage | None, ActFor, str], _Combined] = {}
-        """The registrations of this event loop iteration, by sender.
-
-        A sender is the combination of a client's usage counters, the ``ActFor`` command that names
-        its identity in the log, and its protocol.
-        """
 
     def submit(self, principal: Principal | None, commands: list[Command]) -> Done:
         """Submit commands that are valid and authorized, and return a future for their outcomes.
@@ -141,8 +138,8 @@ class _Combined:
         self._usage = usage
         self._acts_for = acts_for
         self._protocol = protocol
+        # The requests that share the write, each with its commands and its future.
         self.members: list[tuple[Principal, list[Command], Done]] = []
-        """The requests that share the write, each with its commands and its future."""
         self._command_count = 0
         self._byte_count = 0
 

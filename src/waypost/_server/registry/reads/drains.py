@@ -32,11 +32,8 @@ class Confirmations(NamedTuple):
     """The responses of one node's watchers to a drain."""
 
     watchers: int
-    """The number of watchers of the service."""
-    unseen: int
-    """The number of watchers that did not confirm in time."""
-    connections: int = 0
-    """The number of connections to the instance that the watchers have reported."""
+    unseen: int  # The watchers that did not confirm in time.
+    connections: int = 0  # To the instance, as the watchers have reported them.
 
 
 class _Drain:
@@ -47,11 +44,9 @@ class _Drain:
     def __init__(self, service: str, revision: int, instance_id: str) -> None:
         self.service = service
         self.instance_id = instance_id
-        self.connections = 0
-        """The connections to the draining instance that the watchers have reported so far."""
+        self.connections = 0  # To the draining instance, as the watchers have reported so far.
         self.revision = revision
-        self.total = 0
-        """The number of watchers, including those that are no longer in ``waiting``."""
+        self.total = 0  # All watchers, including those that are no longer in `waiting`.
         self.waiting: set[Watcher] = set()
         self.done = asyncio.Event()
 
@@ -74,12 +69,10 @@ class _Drain:
                 watcher.awaited = max(watcher.awaited, revision)
 
 
+# Waits like `Drains.all_seen` for an API's clients to confirm a service's current state. It takes
+# the service and a timeout in seconds. It returns the number of clients, and the number of those
+# that did not confirm.
 Relay = Callable[[ServiceName, float], Awaitable[tuple[int, int]]]
-"""Waits like ``Drains.all_seen`` for an API's clients to confirm a service's current state.
-
-It takes the service and a timeout in seconds. It returns the number of clients, and the number of
-those that did not confirm.
-"""
 
 
 class Drains:
@@ -88,14 +81,12 @@ class Drains:
     def __init__(
         self, by_service: Mapping[str, Collection[Watcher]], run: Callable[[Steps[None]], None]
     ) -> None:
+        # The watchers of clients by service name or `ALL`, which `Watches` keeps current.
         self._by_service = by_service
-        """The watchers of clients by service name or ``ALL``, which ``Watches`` keeps current."""
-        self._run = run
-        """Runs a generator in time slices."""
+        self._run = run  # Runs a generator in time slices.
         self.pending: list[_Drain] = []
-        """The drains that are currently waiting."""
+        # The APIs that pass changes from an internal watch on to clients that confirm them.
         self.relays: list[Relay] = []
-        """The APIs that pass changes from an internal watch on to clients that confirm them."""
 
     def add_watcher(self, watcher: Watcher) -> None:
         """Make the unfinished drains of a service also wait for a watcher that has just begun."""

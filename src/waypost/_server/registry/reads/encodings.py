@@ -16,19 +16,17 @@ from weakref import WeakKeyDictionary
 from waypost._server.catalog.rows import pack
 from waypost._server.runtime.scheduler import scheduler
 
+# The limit on the estimated size of all keys and values. An instance takes 1 to 3 kB per API.
 BYTES_MAX: Final = 128 << 20
-"""The limit on the estimated size of all keys and values. An instance takes 1 to 3 kB per API."""
-RETAINED_S: Final = 120.0
-"""How long an unused value is kept if there is room. The maximum is twice as long.
 
-Prometheus has the longest default interval between polls, which is one minute.
-"""
-_ENTRY_BYTES: Final = 400
-"""The approximate memory overhead of the Python objects of one key and its value."""
+# How long an unused value is kept if there is room. The maximum is twice as long. Prometheus has
+# the longest default interval between polls, which is one minute.
+RETAINED_S: Final = 120.0
+
+_ENTRY_BYTES: Final = 400  # The approximate overhead of the objects of one key and its value.
 
 _Key = tuple[Hashable, ...]
-_Generation = dict[_Key, tuple[Any, int]]
-"""Each value with its size in bytes."""
+_Generation = dict[_Key, tuple[Any, int]]  # Each value with its size in bytes.
 
 
 class Encodings:
@@ -42,10 +40,8 @@ class Encodings:
     def __init__(self) -> None:
         self._young: _Generation = {}
         self._old: _Generation = {}
-        self.size = 0
-        """The estimated memory use, in bytes."""
-        self._is_aging = False
-        """True from the start of the timer until the old values have been dropped."""
+        self.size = 0  # The estimated memory use, in bytes.
+        self._is_aging = False  # True from the start of the timer until the old values are dropped.
 
     def call[*Inputs, T](self, encode: Callable[[*Inputs], T], *inputs: *Inputs) -> T:
         """Return ``encode(*inputs)``, which must depend on nothing but the inputs.

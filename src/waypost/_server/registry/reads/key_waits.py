@@ -25,8 +25,7 @@ class KeyWaits:
     def __init__(self) -> None:
         self._by_key: dict[str, dict[Wake, None]] = {}
         self._by_prefix: dict[str, dict[Wake, None]] = {}
-        self._lengths: dict[int, int] = {}
-        """The number of watched prefixes of each length."""
+        self._lengths: dict[int, int] = {}  # The number of watched prefixes of each length.
         self._by_topic: dict[str, dict[Wake, None]] = {}
 
     def on_key(self, key: str, wake: Wake) -> Callable[[], None]:

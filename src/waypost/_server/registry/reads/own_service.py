@@ -7,8 +7,9 @@ from waypost._base.net.host_port import split_host_port
 from waypost.model import Instance, Record
 
 OWN_SERVICE: Final = "consul"
+
+# The node metadata of a Consul server that belongs to no network segment.
 OWN_META: Final[Mapping[str, str]] = {"consul-network-segment": ""}
-"""The node metadata of a Consul server that belongs to no network segment."""
 
 
 def own_records(nodes: Mapping[str, str]) -> dict[str, Record]:

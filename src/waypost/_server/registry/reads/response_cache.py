@@ -35,18 +35,15 @@ from waypost._server.runtime.chunking import (
 )
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
 
-_ANY_REVISION: Final = 0
-"""The ``Version.revision`` that every cached value satisfies."""
+_ANY_REVISION: Final = 0  # The `Version.revision` that every cached value satisfies.
 
 
 class ResponseCache:
     def __init__(self, catalog: CatalogReader) -> None:
         self._catalog = catalog
-        self._native: dict[str, bytes] = {}
-        """The results of ``native`` for the query without filters, by service."""
+        self._native: dict[str, bytes] = {}  # The results of `native` without filters, by service.
         self._summaries: dict[str, ServiceSummary] = {}
-        self._selected = SharedResponses()
-        """The results of ``select_rows`` for large services."""
+        self._selected = SharedResponses()  # The results of `select_rows` for large services.
 
     def replace(self, catalog: CatalogReader) -> None:
         """Switch to a new catalog and clear the cache."""

@@ -27,13 +27,11 @@ from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.runtime.chunking import Steps, pause
 from waypost.model import Revision, ServiceName
 
+# How many rows a service's queue may have in addition to two per instance. A longer queue shows
+# that no stream is reading the service, so the index stops tracking it.
 _EXTRA_ROWS_MAX: Final = 1024
-"""How many rows a service's queue may have in addition to two per instance.
 
-A longer queue shows that no stream is reading the service, so the index stops tracking it.
-"""
-_NEVER: Final = -1
-"""The revision of roles that have not been computed yet. It is lower than every real revision."""
+_NEVER: Final = -1  # The revision of roles that are not computed yet, lower than every real one.
 
 
 class ServiceRoles(Roles):
@@ -56,22 +54,16 @@ class ServiceRoles(Roles):
 
     def __init__(self, rows: list[Row], rule: RoutingRule | None, revision: Revision = 0) -> None:
         super().__init__()
-        self.known_since = revision
-        """The revision from which the changes of roles are known."""
-        self._latest = revision
-        """The last revision that has changed the service."""
-        self.queue = rows
-        """The changed rows that have not been applied yet."""
-        self._pending_rule = rule
-        """The routing rule as of ``_latest``. The inherited ``rule`` is that of ``_applied``."""
-        self.removal_positions: set[int] = set()
-        """The positions in ``queue`` of the rows that are removals."""
+        self.known_since = revision  # The changes of roles are known from this revision on.
+        self._latest = revision  # The last revision that has changed the service.
+        self.queue = rows  # The changed rows that have not been applied yet.
+        self._pending_rule = rule  # As of `_latest`. The inherited `rule` is as of `_applied`.
+        self.removal_positions: set[int] = set()  # The rows of `queue` that are removals.
+        # The revision at which each group's role last changed, in ascending order.
         self.changed_at: dict[Candidate, Revision] = {}
-        """The revision at which each group's role last changed, in ascending order."""
-        self._applied = _NEVER
-        """The revision that the roles reflect."""
+        self._applied = _NEVER  # The revision that the roles reflect.
+        # The update in progress. If its stream is canceled, another stream continues it.
         self._work: Steps[None] | None = None
-        """The update in progress. If its stream is canceled, another stream continues it."""
 
     def record_change(self, revision: Revision, rule: RoutingRule | None) -> None:
         """Record a revision that has changed the service, and the rule after it."""

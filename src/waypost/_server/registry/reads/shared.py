@@ -13,36 +13,31 @@ from weakref import WeakValueDictionary
 from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost.model import Revision
 
+# Above this total, the oldest values are dropped. The newest one is always retained, so that a
+# larger response is still built only once.
 BYTES_MAX: Final = 64 << 20
-"""The total size of the cached values above which the oldest ones are dropped.
 
-The newest value is always retained, so that a larger response is still built only once.
-"""
+# The minimum time for which a value is cached if there is room. The maximum is twice as long.
+# Rebuilding a response this rarely costs little, and the responses to queries that nobody repeats
+# are soon freed.
 RETAINED_S: Final = 30.0
-"""The minimum time for which a value is cached if there is room. The maximum is twice as long.
 
-Rebuilding a response this rarely costs little, and the responses to queries that nobody repeats
-are soon freed.
-"""
+# An entry's approximate overhead, which bounds the number of empty responses.
 _ENTRY_BYTES: Final = 512
-"""The approximate memory overhead of a cache entry, which bounds the number of empty responses."""
 
 
 class Version(NamedTuple):
     """The data that a value is built from."""
 
-    revision: Revision
-    """A value that was built at this revision or later can be used."""
-    state: object = None
-    """Any other inputs. A value can only be used if these are equal."""
+    revision: Revision  # A value that was built at this revision or later can be used.
+    state: object = None  # Any other inputs. A value can only be used if these are equal.
 
 
 class _Entry(NamedTuple):
     version: Version
     value: Any
     size: int
-    number: int
-    """The position of this entry's build among all builds, in the order in which they began."""
+    number: int  # The position of this entry's build, in the order in which the builds began.
     built_s: float
 
 
@@ -55,14 +50,12 @@ class SharedResponses:
     def __init__(self) -> None:
         self._entries = OrderedDict[Hashable, _Entry]()
         self._size = 0
-        self._builds = 0
-        """The number of builds that have begun."""
+        self._builds = 0  # How many have begun.
+        # The requests that wait for each value that is being built.
         self._waiting: dict[Hashable, list[Wakeup]] = {}
-        """The requests that are waiting for each value that is being built."""
+        # One lock for each lane in which a value is being built (see `get`).
         self._lanes = WeakValueDictionary[Hashable, asyncio.Lock]()
-        """One lock for each lane in which a value is being built (see ``get``)."""
-        self._timer: asyncio.TimerHandle | None = None
-        """The timer that drops the expired values."""
+        self._timer: asyncio.TimerHandle | None = None  # Drops the expired values.
 
     def find(self, key: Hashable, revision: Revision, state: object = None) -> Any:
         """Return the cached value if it is recent enough, or None."""

@@ -10,8 +10,7 @@ from msgspec.structs import replace
 from waypost._server.catalog.rows import Records
 from waypost.model import Change, ServiceName
 
-ALL: Final = ""
-"""The service name that selects all services in a watch."""
+ALL: Final = ""  # The service name that selects all services in a watch.
 
 
 class ChangeBatch:
@@ -21,12 +20,9 @@ class ChangeBatch:
         self, revision: int, changes: list[Change], rerouted: Collection[ServiceName] = ()
     ) -> None:
         self.revision = revision
-        self.changes = changes
-        """The changes to instances. The list is empty if only routing rules changed."""
-        self.rerouted = rerouted
-        """The services whose rules or call settings may have changed in the catalog."""
-        self.encoded: dict[str, Any] = {}
-        """The encodings of the batch by API, which each API stores for its other watchers."""
+        self.changes = changes  # To instances. Empty if only routing rules changed.
+        self.rerouted = rerouted  # The services whose rules or call settings may have changed.
+        self.encoded: dict[str, Any] = {}  # Each API stores its encoding for its other watchers.
 
     @cached_property
     def anonymous(self) -> ChangeBatch:
@@ -65,26 +61,22 @@ class Reader(Protocol):
 
 
 class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
+    # A drain waits for the client's confirmation, not only for the delivery.
     confirms: bool = False
-    """Whether a drain waits for the client's confirmation, and not only for the delivery."""
+    # Asks the client to confirm a revision that was sent, if it confirms only on request.
     send_request: Callable[[int], None] | None = None
-    """Asks the client to confirm a revision that was sent, if it confirms only on request."""
+    # The client may have obtained its start revision from another node of this cluster.
     may_be_ahead: bool = False
-    """Whether the client may have obtained its start revision from another node of this cluster."""
+    # A test for the identities that a change may name as its author, or None to name none.
     sees_by: Callable[[str], bool] | None = None
-    """A test for the identities that a change may name as its author, or None to name none."""
+    # The services to include in snapshots when watching all services. Empty means no filter.
     only: Collection[ServiceName] = ()
-    """The services to include in snapshots when watching all services. Empty means no filter."""
+    # The reader is a cache or an index, which must receive each change without delay.
     is_internal: bool = False
-    """Whether the reader is a cache or an index, which must receive each change without delay."""
-    holds_other_sites: bool = False
-    """Whether the client's cache contains instances from remote sites."""
+    holds_other_sites: bool = False  # The client's cache contains instances from remote sites.
+    # Whether the client may see a service. This is evaluated for every change, because a name such
+    # as `orders.b` can later resolve to a different service, which may be hidden from the client.
     shows: Callable[[ServiceName], bool] = lambda _: True
-    """A predicate that returns True if the client may see a service.
-
-    The predicate is evaluated for every change. A site-qualified name such as ``orders.b`` can
-    later resolve to a different service, which the client may not be allowed to see.
-    """
 
 
 class Watcher:
@@ -115,34 +107,25 @@ class Watcher:
     def __init__(
         self, service: str, reader: Reader, *, confirms: bool, sees_by: Callable[[str], bool] | None
     ) -> None:
-        self.sees_by = sees_by
-        """A test for the authors that the watcher may see, or None if it may see none."""
+        self.sees_by = sees_by  # Tests which authors the watcher may see. None hides all.
         self.service = service
+        # The services to include in snapshots when watching all services. Empty means no filter.
         self.only: Collection[str] = ()
-        """The services to include in snapshots when watching all services. Empty means no filter.
-        """
         self.reader = reader
+        # The watcher acknowledges the revisions that it has applied. Otherwise, a revision counts
+        # as applied as soon as it has been sent.
         self.confirms = confirms
-        """True if the watcher acknowledges the revisions that it has applied.
-
-        Otherwise a revision is considered applied as soon as it has been sent.
-        """
+        # Asks the client to confirm a revision, or is None if the client cannot be asked.
         self.send_request: Callable[[int], None] | None = None
-        """Asks the client to confirm a revision, or None if the client cannot be asked."""
-        self.sent = 0
-        """The revision up to which the reader has been sent all changes."""
-        self.awaited = 0
-        """The highest revision for which a drain has waited."""
-        self.requested = 0
-        """The highest revision that the client was asked to confirm."""
+        self.sent = 0  # The reader has been sent all changes up to this revision.
+        self.awaited = 0  # The highest revision for which a drain has waited.
+        self.requested = 0  # The highest revision that the client was asked to confirm.
+        # The highest confirmed revision. The client has usually applied later ones too.
         self.seen = 0
-        """The highest confirmed revision. The client has usually applied later ones too."""
-        self.is_lagging = False
-        """Whether new batches are skipped until ``Watches`` brings the watcher up to date."""
+        self.is_lagging = False  # Batches are skipped until `Watches` brings it up to date.
+        # The client has lost its connection, and may keep calling the same instances.
         self.is_dropped = False
-        """Whether the client has lost its connection, and may keep calling the same instances."""
-        self.is_internal = False
-        """Whether the reader is a cache or an index in this process, and not a client."""
+        self.is_internal = False  # The reader is a cache or an index in this process, not a client.
         self.is_active = True
 
     def deliver(self, batch: ChangeBatch) -> None:

@@ -34,13 +34,12 @@ from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Reader, Wat
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Change, Revision, ServiceName
 
+# The history to send to a watcher in one step. This is about 1,000 changes, which the slowest API
+# decodes and encodes in about 15 ms.
 _REPLAYED_BYTES: Final = 128 << 10
-"""The amount of history to send to a watcher in one step.
 
-This is about 1,000 changes, which the slowest API decodes and encodes in about 15 ms.
-"""
+# This many missed changes are cheap to send, even if a snapshot is shorter.
 _FEW_CHANGES: Final = 64
-"""Up to this many missed changes are cheap to send, even if a snapshot would be shorter."""
 
 
 class Watches:
@@ -53,19 +52,16 @@ class Watches:
         """Create an empty set of watches. ``run`` executes rounds, like ``Scheduler.run``."""
         self._catalog = catalog
         self._run = run
-        self._crashed = crashed
-        """Reports a reader's exception, or None if the exception should propagate."""
+        self._crashed = crashed  # Reports a reader's exception. If None, the exception propagates.
+        # The watchers whose state is unknown after an exception. They lag until `repair`.
         self._suspended: dict[Watcher, None] = {}
-        """The watchers whose state is unknown after an exception. They lag until ``repair``."""
+        # The watchers of clients by service name or `ALL`. The inner dicts are ordered sets.
         self._by_service: dict[str, dict[Watcher, None]] = {}
-        """The watchers of clients by service name or ``ALL``. The inner dicts are ordered sets."""
-        self._internal: dict[str, dict[Watcher, None]] = {}
-        """The internal watchers, in the same form."""
+        self._internal: dict[str, dict[Watcher, None]] = {}  # The internal ones, in the same form.
+        # The batches that have not been sent yet, for each service with a round in progress.
         self._next_round: dict[str, list[ChangeBatch]] = {}
-        """The batches that have not been sent yet, for each service with a round in progress."""
         self.drains = Drains(self._by_service, run)
-        self.coalesced = 0
-        """The number of times that changes were coalesced because a watcher was too slow."""
+        self.coalesced = 0  # How often changes were coalesced because a watcher was too slow.
 
     def __len__(self) -> int:
         return sum(map(len, (*self._by_service.values(), *self._internal.values())))
@@ -340,11 +336,10 @@ def _covered_by_watch(services: Collection[ServiceName], watched: str) -> Collec
 class ReplayStep(NamedTuple):
     """The missed changes that a watcher is sent at one time."""
 
-    until: Revision
-    """The last revision that the step covers."""
+    until: Revision  # The last revision that the step covers.
     changes: list[Change]
+    # All services, watched or not, whose rules have changed since the watcher's revision.
     rerouted: set[ServiceName]
-    """All services, watched or not, whose rules have changed since the watcher's revision."""
 
 
 def next_replay_step(catalog: Catalog, watcher: Watcher) -> ReplayStep | None:

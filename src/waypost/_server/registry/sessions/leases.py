@@ -35,34 +35,25 @@ from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
 from waypost._server.registry.sessions.port_evidence import PortEvidence, PortState
 from waypost.model import Attachment, Record, SessionId
 
+# The extra stale entries that are allowed, so that a small heap is not rebuilt frequently.
 _STALE_MAX: Final = 1_024
-"""The number of extra stale entries that are allowed before the heap is rebuilt.
 
-This allowance prevents frequent rebuilds of a small heap.
-"""
-
+# A scheduled check, as (due time, sequence number, session id, attachment).
 _Entry = tuple[int, int, SessionId, Attachment]
-"""A scheduled check, as (due time, sequence number, session id, attachment)."""
 
+# The bounds of the interval between the port tests of a silent session. Within these bounds, the
+# interval is 1/8 of the silence so far. Early tests are frequent, because a dying process may close
+# its port just after its connection. Later tests are rare, so that a long silence is cheap.
 _RETEST_NS_MIN: Final = 1_000_000_000
 _RETEST_NS_MAX: Final = 5_000_000_000
-"""The bounds of the interval between the port tests of a silent session.
-
-Within these bounds, the interval is 1/8 of the silence so far. Early tests are frequent, because a
-dying process may close its port just after its connection. Later tests are rare, so that a long
-silence is cheap.
-"""
 
 
+# The catalog's `report_of_silence`. It takes a session, its attachment and its silence in
+# milliseconds. It returns the command to propose, or None if there is nothing new to report.
 BuildReport = Callable[[SessionId, Attachment, int], Suspect | Expire | None]
-"""The catalog's ``report_of_silence``.
 
-It takes a session, its attachment and its silence in milliseconds. It returns the command to
-propose, or None if there is nothing new to report.
-"""
-
+# How long to wait for the API handler to update a session. It is normally much faster.
 API_RESPONSE_NS: Final = 1_000_000_000
-"""How long to wait for the API handler to update a session. It is normally much faster."""
 
 Find = Callable[[SessionId], Session | None]
 
@@ -104,10 +95,9 @@ class SessionConnection(Protocol):
 class SilentState(PortEvidence):
     """The grace period of a silent session, and the results of the tests of its port."""
 
-    grace_until_ns: int = 0
-    """The time before which the session does not end."""
+    grace_until_ns: int = 0  # The session does not end before this time.
+    # Called as soon as a test shows that the provider is dead.
     on_death: Callable[[], None] | None = None
-    """Called as soon as a test shows that the provider is dead."""
 
 
 class TrackedSession:
@@ -131,20 +121,15 @@ class TrackedSession:
         self.id = session
         self.attachment = attachment
         self.ttl_ns = ttl_ns
+        # How long the session outlives a broken connection. For a lease that is renewed by
+        # requests, it is the idle time after which the session becomes silent (see
+        # `idle_limit_ns`).
         self.grace_ns = grace_ns
-        """How long the session outlives a broken connection.
-
-        For a lease that is renewed by requests, it is the idle time after which the session becomes
-        silent (see ``idle_limit_ns``).
-        """
         self.last_contact_ns = now_ns
-        self.due_ns = now_ns
-        """The time of the session's next check (see ``LeaseSchedule``)."""
+        self.due_ns = now_ns  # The time of the next check (see `LeaseSchedule`).
         self.connection: SessionConnection | None = None
-        self.silent: SilentState | None = None
-        """The state of the silence, or None while the session is not silent."""
-        self.origin = ""
-        """The client's address, which determines the addresses that the node may test."""
+        self.silent: SilentState | None = None  # None while the session is not silent.
+        self.origin = ""  # The client's address, which determines the addresses that may be tested.
 
 
 def fall_silent(tracked: TrackedSession) -> SilentState:
@@ -193,13 +178,11 @@ class LeaseSchedule:
     """
 
     def __init__(self, sessions: Mapping[SessionId, TrackedSession]) -> None:
-        self._sessions = sessions
-        """The node's sessions, which ``TrackedSessions`` keeps current."""
+        self._sessions = sessions  # `TrackedSessions` keeps these current.
         self._heap: list[_Entry] = []
-        self._sequence = 0
-        """The number of entries so far, which orders the entries that have the same due time."""
+        self._sequence = 0  # Counts the entries, to order those with the same due time.
+        # Receives `next_due_ns` whenever a new entry is the earliest one.
         self.on_due: Callable[[int], None] = lambda _: None
-        """Receives ``next_due_ns`` whenever a new entry is the earliest one."""
 
     @property
     def next_due_ns(self) -> int:
@@ -253,11 +236,11 @@ class TrackedSessions:
         self._build_report = build_report
         self._propose = propose
         self._held: dict[str, TrackedSession] = {}
+        # The sessions that may differ from the catalog, until `take_unchecked`.
         self._unchecked: list[SessionId] = []
-        """The sessions that may differ from the catalog, until ``take_unchecked``."""
         self.schedule = LeaseSchedule(self._held)
+        # Starts a test that calls `record_port_test`. If None, a lost connection means death.
         self.test_port: Callable[[TrackedSession], None] | None = None
-        """Starts a test that calls ``record_port_test``. If None, a lost connection means death."""
 
     def __len__(self) -> int:
         return len(self._held)
@@ -474,8 +457,8 @@ class Reconciler:
     def __init__(self, me: str, sessions: TrackedSessions) -> None:
         self._me = me
         self._sessions = sessions
+        # The sessions that wait for their API handlers, each with its deadline.
         self._delayed: deque[tuple[int, SessionId]] = deque()
-        """The (deadline, session id) pairs of the sessions that wait for their API handlers."""
 
     def reconcile_changed(self, find: Find, now_ns: int) -> None:
         """Compare the unchecked sessions with the catalog, and update those that are overdue."""

@@ -32,25 +32,20 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 from waypost.model import Attachment, SessionId
 
-_REDIRECT_INTERVAL_NS: Final = 2_000_000_000
-"""The time between two redirects, which lets the clients reconnect."""
+_REDIRECT_INTERVAL_NS: Final = 2_000_000_000  # Gives the clients time to reconnect.
+
+# The additional wait before the first redirect. After a power failure, all nodes start at the same
+# time. Redirecting clients is then pointless, because the other nodes are not ready either.
 _STARTUP_DELAY_NS: Final = 8_000_000_000
-"""The additional wait before the first redirect.
 
-After a power failure, all nodes start at the same time. Redirecting clients during that time is
-pointless, because the other nodes are not ready either.
-"""
-
+# The minimum interval between log entries that purge revoked identities or expire tokens. Without
+# it, the leader could propose such an entry on every tick.
 _TOKEN_INTERVAL_NS: Final = 1_000_000_000
-"""The minimum interval between log entries that purge revoked identities or expire tokens.
-
-Without this limit, the leader could propose such an entry on every tick.
-"""
 
 log = logging.getLogger("waypost.server")
 
+# The least time between two steps of the sweeper, which leaves most of the time for clients.
 _SWEEP_STEP_NS: Final = 10_000_000
-"""The least time between two steps of the sweeper, which leaves most of the time for clients."""
 
 
 class Liveness:
@@ -84,25 +79,23 @@ class Liveness:
         self._is_cut_off = is_cut_off
         self._is_stopping = False
 
+        # The proposals without an outcome. Repeating them would only slow down a slow log.
         self._pending: set[Command] = set()
-        """The proposals without an outcome. Repeating them would only slow down a slow log."""
         self._sweeper = Sweeper(self._propose, hold_ms)
         self._tokens = TokenExpiry(writes, self._propose)
-        self._serving_since_ns = clock()
-        """The time at which the node started or last regained its quorum."""
+        self._serving_since_ns = clock()  # When the node started or last regained its quorum.
         self.sessions = TrackedSessions(self._propose, self.build_report)
         self._reconciler = Reconciler(name, self.sessions)
-        self.evicted_count = 0
-        """The number of instances that this node has evicted."""
+        self.evicted_count = 0  # The instances that this node has evicted.
 
         nodes = NodeSessions(self._node_names, self._sessions_of, self._count_of, last_contact_ns)
         self._lost_nodes = LostNodes(name, nodes, self._propose, self.build_report)
 
+        # `tick` has seen a loss of the quorum that `end_outage` has not yet ended.
         self._was_cut_off = False
-        """Whether ``tick`` has seen a loss of the quorum that ``end_outage`` has not yet ended."""
         self._move_clients = move_clients
+        # The earliest time at which the node redirects its clients, if it has no quorum.
         self._next_redirect_ns = clock() + _STARTUP_DELAY_NS + _REDIRECT_INTERVAL_NS
-        """The earliest time at which the node redirects its clients, if it has no quorum."""
 
     def on_elected(self, now_ns: int) -> None:
         """Start monitoring the other nodes for failures after this node has become the leader."""
@@ -269,12 +262,10 @@ class TokenExpiry:
     def __init__(self, writes: WriteQueue, propose: Callable[[Command], None]) -> None:
         self._writes = writes
         self._propose = propose
-        self._purged_ns = 0
-        """The time at which this node last proposed to purge revoked identities."""
-        self._expired_ns = 0
-        """The time at which ``_expire_credentials`` last found something due."""
+        self._purged_ns = 0  # When this node last proposed to purge revoked identities.
+        self._expired_ns = 0  # When `_expire_credentials` last found something due.
+        # Until then, workloads may renew the tokens that expired during an outage.
         self._renewals_until_ns = 0
-        """The time until which workloads may renew the tokens that expired during an outage."""
 
     def extend_renewals(self, now_ns: int) -> None:
         """Restart the extra time for renewals. Call this while the node has no quorum."""

@@ -18,38 +18,32 @@ from waypost._base.protocol.native.commands import Command, Expire
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import BuildReport
 
+# The least time between checks for unreachable nodes, which is short enough for every tick.
 LOOK_NS: Final = 125_000_000
-"""The least time between checks for unreachable nodes, which is short enough for every tick."""
+
+# How often the leader reloads the list of an unreachable node's sessions, to which a delayed
+# command can still add one. Reloading takes time proportional to the number of sessions, so the
+# leader does not do it on every check.
 LIST_AGAIN_NS: Final = 5_000_000_000
-"""How often the leader reloads the list of an unreachable node's sessions.
 
-A delayed command can still add a session to that node, so the list must be refreshed. Reloading
-takes time proportional to the number of sessions, so the leader does not reload the list on every
-check.
-"""
+# The most sessions of one node that are reported or expired in a single check, so that the
+# expirations do not flood the write queue.
 STEPS_AT_ONCE_MAX: Final = 1_000
-"""The maximum number of sessions of one node that are reported or expired in a single check.
 
-The limit prevents the expirations from flooding the write queue.
-"""
+# The time without contact after which the leader starts checking a node's sessions. It equals the
+# shortest possible lease, so no session can expire earlier.
 SILENT_NS: Final = 500_000_000
-"""The time without contact after which the leader starts checking a node's sessions.
 
-The value equals the shortest possible lease, so no session can expire earlier.
-"""
+# When this many sessions have left an unreachable node, its leases pause for `MOVING_NS`. Fewer
+# clients do not have to wait for each other.
 MOVED_MIN: Final = 50
-"""The number of sessions that must leave an unreachable node to pause its leases for ``MOVING_NS``.
 
-Fewer clients do not have to wait for each other.
-"""
-MOVING_NS: Final = 3_000_000_000
-"""How long the leases pause. A client whose handshake has timed out retries within this time."""
+MOVING_NS: Final = 3_000_000_000  # A client whose handshake timed out retries within this time.
+
+# The longest total pause of an unreachable node's leases, enough for the handshakes of a full node.
+# Without a limit, a client that ends 10,000 sessions in small groups could keep the dead providers
+# of other clients registered for ten minutes.
 MIGRATION_NS_MAX: Final = 120_000_000_000
-"""The longest total time for which the leases of an unreachable node pause.
-
-It is enough for the handshakes of a full node. Without a limit, a client that ends 10,000 sessions
-in small groups could keep the dead providers of other clients registered for ten minutes.
-"""
 
 
 class NodeSessions(NamedTuple):
@@ -67,8 +61,8 @@ class _LostSessions:
     __slots__ = ("due", "listed_ns")
 
     def __init__(self, sessions: Iterable[Session], now_ns: int) -> None:
+        # A heap of the sessions that have not been checked yet, with the shortest lease first.
         self.due = [(session.ttl_ms, session.id, session.attachment) for session in sessions]
-        """A heap of the sessions that have not been checked yet, with the shortest lease first."""
         heapq.heapify(self.due)
         self.listed_ns = now_ns
 
@@ -90,13 +84,10 @@ class _Migration:
     __slots__ = ("_looked_ns", "_paused_until_ns", "expected", "paused_ns")
 
     def __init__(self, count: int, now_ns: int) -> None:
-        self.expected = count
-        """The number of sessions on the node if none had moved since the last pause."""
-        self.paused_ns = 0
-        """The total time for which the node's leases have been paused."""
+        self.expected = count  # The sessions on the node if none had moved since the last pause.
+        self.paused_ns = 0  # The total time for which the node's leases have been paused.
         self._looked_ns = now_ns
         self._paused_until_ns = now_ns
-        """The time until which the leases are paused."""
 
     def update(self, count: int, now_ns: int) -> None:
         """Update the measurement. ``count`` is the number of sessions that the node still has."""
@@ -123,10 +114,9 @@ class LostNodes:
         self._build_report = build_report
         self._nodes = nodes
         self._propose = propose
-        self._since_ns = 0
-        """The time of the last ``begin``. No silence is counted from an earlier time."""
+        self._since_ns = 0  # The time of the last `begin`. No silence counts from before it.
+        # Each node's last contact before the latest stall, plus the length of the stalls since.
         self._extended_ns: dict[str, int] = {}
-        """Each node's last contact before the latest stall, plus the length of the stalls since."""
         self._looked_ns = 0
         self._lost: dict[str, _LostSessions] = {}
         self._migrations: dict[str, _Migration] = {}

@@ -15,22 +15,19 @@ import msgspec
 
 from waypost._base.net.ip import is_loopback
 
+# The time in which a provider returns after a firewall opens. It exceeds the clients' backoff.
 RETURN_NS: Final = 10_000_000_000
-"""The time in which a provider returns after a firewall opens. It exceeds the clients' backoff."""
 
+# Whether a provider's port accepts connections, refuses them, or could not be reached.
 PortState = Literal["open", "closed", "unknown"]
-"""Whether a provider's port accepts connections, refuses them, or could not be reached."""
 
 
 class PortEvidence(msgspec.Struct):
     """The results of the tests during one silence."""
 
-    may_be_filtered: bool
-    """Whether a refusal may come from a firewall. Loopback is assumed to have none."""
-    has_refused: bool = False
-    """Whether there was a refusal that may have come from a firewall."""
-    opened_ns: int | None = None
-    """The time since which a port that has refused has been open."""
+    may_be_filtered: bool  # A refusal may come from a firewall. Loopback is assumed to have none.
+    has_refused: bool = False  # There was a refusal that may have come from a firewall.
+    opened_ns: int | None = None  # Since when a port that has refused has been open.
     is_dead: bool = False
 
     def shows_death(self, host: str, state: PortState, now_ns: int) -> bool:

@@ -26,24 +26,22 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost.model import NO_PORT, InstanceId, InstanceKey, Record, Revision, ServiceName, Silence
 
-_RETURN_MS: Final = 2_000
-"""The time within which all nodes begin their leases again after an outage."""
+_RETURN_MS: Final = 2_000  # After an outage, all nodes begin their leases again within this time.
 
 _Address = tuple[str, int]
 
+# The time between two passes. It is short, because calls to a silent instance may reach another
+# program that now has its address.
 _INTERVAL_MS: Final = 200
-"""The time between two passes.
 
-It is short, because calls to a silent instance may reach another program that now has its address.
-"""
+# The longer pause after a pass that has proposed evictions, so that they can be committed.
 _RETRY_MS: Final = 1_000
-"""The longer pause after a pass that has proposed evictions, so that they can be committed."""
-_BYTES_PER_TICK: Final = 64 << 10
-"""The size of the records that one tick reads, which takes a few milliseconds."""
-_EVICTIONS_PER_WRITE: Final = 256
-"""The maximum number of evictions in one command, which keeps log entries small."""
+
+_BYTES_PER_TICK: Final = 64 << 10  # Reading this much of the records takes a few milliseconds.
+_EVICTIONS_PER_WRITE: Final = 256  # Keeps log entries small.
+
+# How long after a start the node may still restart stored leases, which counts as hearing them.
 _INHERITED_HEARD_MS: Final = 3_000
-"""How long after a start the node may still restart stored leases, which counts as hearing them."""
 
 
 class Sweeper:
@@ -52,10 +50,9 @@ class Sweeper:
     def __init__(self, propose: Callable[[Sweep], None], hold_ms: int) -> None:
         self._propose = propose
         self._hold_ms = hold_ms
+        # The running pass, which yields the size of each record that it reads.
         self._pass: Iterator[int] | None = None
-        """The running pass, which yields the size of each record that it reads."""
-        self._due_at_ms = 0
-        """The cluster time before which no new pass begins."""
+        self._due_at_ms = 0  # No new pass begins before this cluster time.
         self._address_reuse = AddressReuse()
         self._inherited: frozenset[InstanceKey] = frozenset()
         self._inherited_at_ms = 0
@@ -172,10 +169,9 @@ class AddressReuse:
     """The results of the search, which are kept so that each update reads only new history."""
 
     def __init__(self) -> None:
+        # The latest registration at each silent instance's address, or None if none was found.
         self._latest: dict[_Address, _Registration | None] = {}
-        """The latest registration at each silent instance's address, or None if none was found."""
-        self._searched_until: Revision = 0
-        """The revision up to which ``_latest`` covers the history."""
+        self._searched_until: Revision = 0  # `_latest` covers the history up to here.
 
     def clear(self) -> None:
         self._latest = {}

@@ -42,10 +42,10 @@ from waypost.model import (
     is_resolvable,
 )
 
-Rank = tuple[int, int]
-"""The standing of an instance's version, and the instance's health. Lower is better."""
+Rank = tuple[int, int]  # The standing of an instance's version, and its health. Lower is better.
+
+# The weights that replace those of instances, by site ("" for the local site) and id.
 Weights = Mapping[tuple[str, InstanceId], int]
-"""The weights that replace those of instances, by site ("" for the local site) and id."""
 
 # The standings, from best to worst.
 _VERSION_INTENDED: Final = 0  # The rule intends the instance's version to get calls.
@@ -67,26 +67,18 @@ _HEALTHY, _SUSPECT, _UNKNOWN_HEALTH = range(3)
 
 BEST: Final[Rank] = (_VERSION_INTENDED, _HEALTHY)
 
-_SERVED_MAX: Final = 10_000
-"""The limit for ``Lookups._served``, which keeps it below a few MiB."""
+_SERVED_MAX: Final = 10_000  # Keeps `Lookups._served` below a few MiB.
 
 
 class Lookup(msgspec.Struct, frozen=True):
-    service: ServiceName
-    """The service name without a site suffix."""
+    service: ServiceName  # Without a site suffix.
     instances: ServiceEntry | None
-    sites: Sequence[Site]
-    """The other sites that the result depends on."""
-    includes_here: bool
-    """Whether the result depends on the local site."""
-    is_plain: bool
-    """True if the result contains only local data and is unaffected by remote sites."""
-    version: int
-    """A counter that increases with each change. Values from different nodes are not comparable."""
-    rule: RoutingRule | None = None
-    """The rule that applies to ``instances``."""
-    weights: Weights = {}
-    """The weights that ``instances`` have instead of their own, because the sites' rules differ."""
+    sites: Sequence[Site]  # The other sites that the result depends on.
+    includes_here: bool  # The result depends on the local site.
+    is_plain: bool  # The result contains only local data, and is unaffected by remote sites.
+    version: int  # Increases with each change. Values from different nodes are not comparable.
+    rule: RoutingRule | None = None  # The rule that applies to `instances`.
+    weights: Weights = {}  # These replace the weights of `instances` if the sites' rules differ.
 
 
 class Lookups:
@@ -107,12 +99,10 @@ class Lookups:
         self.sites = sites
         self._always = always
         self._cache: dict[ServiceName, Lookup] = {}
+        # The names that have had a resolvable instance while a site was awaited. Clients have
+        # cached those instances, and an error would hide their removal. These names therefore do
+        # not fail because of an awaited site.
         self._served: set[ServiceName] = set()
-        """The names that have had a resolvable instance while a site was awaited.
-
-        Clients have cached those instances, and an error would hide their removal. These names
-        therefore do not fail because of an awaited site.
-        """
         self.version = 0
 
     def find(self, name: ServiceName) -> Lookup:

@@ -21,18 +21,16 @@ from waypost._server.registry.sites.lookup import Lookups
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName
 
+# The delay before retrying a snapshot that could not be sent to a watcher. It is short, so that
+# failover is not noticeably slower.
 RETRY_S: Final = 0.05
-"""The delay before retrying a snapshot that could not be sent to a watcher.
 
-The delay is short, so that failover is not noticeably slower.
-"""
+# The pause after a batch of snapshots, as a multiple of the CPU time that the batch took. Sending
+# snapshots thus uses at most a fifth of the CPU time.
 PAUSE_FACTOR: Final = 4
-"""The pause after sending a batch of snapshots, as a multiple of the CPU time that the batch took.
 
-With this value, sending snapshots uses at most a fifth of the CPU time.
-"""
+# Replaces the lookup version of a name that has no instances or is hidden from the client.
 _NO_INSTANCES: Final = -1
-"""Replaces the lookup version of a name that has no instances or is hidden from the client."""
 
 
 class MergedWatches:
@@ -42,12 +40,10 @@ class MergedWatches:
         self._revision = revision
         self._lookups = lookups
         self._by_name: dict[ServiceName, dict[_MergingReader, None]] = {}
+        # The readers that may need a snapshot, which a delivery round sends.
         self._outdated: set[_MergingReader] = set()
-        """The readers that may need a snapshot. A delivery round sends these snapshots."""
-        self._round: asyncio.Handle | None = None
-        """The handle of the round that is scheduled or running, if any."""
-        self._paused_until = 0.0
-        """The event loop's time before which the next round does not start."""
+        self._round: asyncio.Handle | None = None  # The one that is scheduled or running, if any.
+        self._paused_until = 0.0  # No round starts before this event loop time.
 
     def begin(
         self,
@@ -139,21 +135,16 @@ class _MergingReader:
         self._lookups = lookups
         self._shows = shows
         self.watcher: Watcher
+        # True once `watcher` is set. Before that, `begin_here` already sends a snapshot or the
+        # changes that a resuming client has missed. If there are many of them, it sends the first
+        # batch, and the others follow.
         self.has_begun = False
-        """True once ``watcher`` is set.
-
-        Before that, ``begin_here`` already sends a snapshot or the changes that a resuming client
-        has missed. If there are many of them, it sends the first batch, and the others follow.
-        """
         self.send_bookmark = reader.send_bookmark
+        # Even a resuming client needs a snapshot, because its revision reflects only changes at the
+        # local site.
         self.awaits_first_snapshot = True
-        """True until the first snapshot is sent.
-
-        A resuming client needs a snapshot, because its revision reflects only changes at the local
-        site.
-        """
+        # The result of `_non_local_versions` when the last snapshot was sent.
         self._sent_versions: dict[ServiceName, int] = {}
-        """The result of ``_non_local_versions`` when the last snapshot was sent."""
 
     @property
     def is_slow(self) -> bool:

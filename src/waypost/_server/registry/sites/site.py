@@ -27,51 +27,38 @@ from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import TooStale
 from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, ServiceName
 
-Updates = dict[ServiceName, dict[InstanceId, Row | None]]
-"""New rows by service and instance id. None removes the instance."""
-Rules = Mapping[ServiceName, RoutingRule | None]
-"""New routing rules by service. None removes the rule."""
+Updates = dict[ServiceName, dict[InstanceId, Row | None]]  # None removes the instance.
+Rules = Mapping[ServiceName, RoutingRule | None]  # None removes the rule.
 _NOBODY: Final = Author()
+
+# How long after its start a node waits for the first copy of a remote site. Meanwhile, a name
+# without a site suffix may fail to resolve (see `Lookups.missing`). This gives an operator time to
+# repair the link. Without a limit, a site that is gone for good would make clients keep removed
+# instances forever.
 AWAIT_S: Final = 3_600
-"""How long after its start a node waits for the first copy of a remote site.
-
-Meanwhile, a name without a site suffix may fail to resolve (see ``Lookups.missing``).
-
-The value gives an operator time to repair the link. Without a limit, a site that is gone for good
-would make clients keep removed instances forever.
-"""
 
 
 class Site:
     """The last known state of another site."""
 
     def __init__(self, name: str, address: str, catch_up: Callable[[], Awaitable[None]]) -> None:
+        # Waits until this replica has all writes that the remote site has acknowledged, or raises
+        # `TooStale` if it cannot catch up.
         self.catch_up = catch_up
-        """A function that waits until this replica has all writes acknowledged by the remote site.
-
-        It raises ``TooStale`` if the replica cannot catch up.
-        """
         self.name = name
         self.address = address
         self.catalog = Catalog()
         self.responses = ResponseCache(self.catalog)
         self.watches = Watches(self.catalog, lambda steps: scheduler().run(steps))
-        self.cluster = ""
-        """The site's cluster id, or empty until its first snapshot arrives."""
+        self.cluster = ""  # The site's cluster id, or "" until its first snapshot arrives.
         self.awaited_until_s = time.monotonic() + AWAIT_S
-        self.revision: Revision = 0
-        """The last revision of the remote site's log that this replica has applied."""
+        self.revision: Revision = 0  # The last one of the remote log that has been applied here.
+        # The monotonic time at which the replica was last known to be up to date.
         self.current_at_s = 0.0
-        """The ``time.monotonic`` value at which this replica was last known to be up to date."""
-        self.as_of_ms = 0
-        """The Unix time in milliseconds at which this replica was last up to date.
-
-        The value is 0 while the remote site is connected.
-        """
-        self.unready_reason = "The link has not connected yet."
-        """The reason why the remote site is disconnected, or empty while it is connected."""
+        self.as_of_ms = 0  # The Unix time at which it was last up to date, or 0 while connected.
+        self.unready_reason = "The link has not connected yet."  # Empty while it is connected.
+        # These receive the names of the services whose instances may have changed.
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
-        """Callbacks that receive the names of the services whose instances may have changed."""
 
     def notify(self, changed: Collection[ServiceName]) -> None:
         """Run the callbacks. The first snapshot is also a change, even if it has no services."""

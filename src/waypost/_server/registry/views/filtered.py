@@ -40,8 +40,8 @@ class FilteredView(ReadView):
         self._whole = whole
         self._principal = principal
         self._catalog = FilteredCatalog(whole, principal.identity, principal.needs)
+        # The filtered views of other sites for the same principal, by their unfiltered view.
         self._siblings: dict[ReadView, FilteredView] = {}
-        """The filtered views of other sites for the same principal, by their unfiltered view."""
 
     # Members filtered by grants
 

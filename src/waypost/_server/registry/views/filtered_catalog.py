@@ -292,16 +292,13 @@ class FilteredCatalog:
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
         self._shows_all = may_request(identity, wire.WATCH)
+        # Whether the identity may see every service of its own namespace.
         self._shows_own_namespace = may_see_namespace(identity.grants, identity.grants.namespace)
-        """Whether the identity may see every service of its own namespace."""
+        # Whether it may see every service without a namespace (no "/" in its name).
         self._shows_root_namespace = may_see_namespace(identity.grants, "")
-        """Whether the identity may see every service without a namespace (no "/" in its name)."""
+        # The last name that passed the permission check. One request checks the same service
+        # several times, and matching grants is expensive.
         self._last_shown: ServiceName | None = None
-        """The last service name that passed the permission check.
-
-        The name is cached because one request checks the same service several times, and matching
-        grants is expensive.
-        """
 
     @property
     def _whole(self) -> CatalogReader:

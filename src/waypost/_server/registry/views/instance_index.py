@@ -17,13 +17,11 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import InstanceKey, Record
 
+# The extra stale entries that are allowed, so that a small index is not rebuilt frequently.
 _SPARE: Final = 1_024
-"""The number of extra stale entries that are allowed before the index is rebuilt.
 
-This allowance prevents frequent rebuilds of a small index.
-"""
+# A synchronous lookup indexes up to this many instances itself, which takes about 10 ms.
 _INDEXED_AT_ONCE: Final = 2_000
-"""The number of instances that a synchronous lookup indexes itself, which takes about 10 ms."""
 
 
 class _KeysByValue[Value: Hashable]:
@@ -81,21 +79,17 @@ class InstanceIndex[Value: Hashable]:
         """Create an empty index. ``values_of`` returns the values to index an instance under."""
         self._reads = reads
         self._values_of = values_of
-        self._stop_watch: Callable[[], None] | None = None
-        """Ends the watch, or is None while the index does not watch the catalog."""
-        self._generation = 0
-        """The number of resets. Code that pauses compares it, to notice a reset in the pause."""
+        self._stop_watch: Callable[[], None] | None = None  # None while the catalog is not watched.
+        self._generation = 0  # Counts the resets, so that code that pauses can notice one.
         self._reset()
 
     def _reset(self) -> None:
         """Empty the index, and prepare a new build, which the next lookup runs."""
         self._generation += 1
         self._keys: _KeysByValue[Value] = _KeysByValue()
-        self._added = 0
-        """The number of instances indexed since the last reset, including removed instances."""
+        self._added = 0  # The instances indexed since the last reset, including removed ones.
         self._build_steps = self._build()
-        self._is_build_scheduled = False
-        """Whether ``find_at_once`` has passed ``_build_steps`` to the scheduler."""
+        self._is_build_scheduled = False  # `find_at_once` has scheduled `_build_steps`.
 
     async def find(self, value: Value) -> list[Record]:
         """Return the instances with a property value, sorted by service and id."""
@@ -162,8 +156,7 @@ class InstanceIndex[Value: Hashable]:
 
     # The ``Reader`` protocol, through which the watch sends the catalog's changes to this index
 
-    is_slow = False
-    """The index has no buffer that could fill up."""
+    is_slow = False  # The index has no buffer that could fill up.
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._reset()

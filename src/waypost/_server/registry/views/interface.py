@@ -26,17 +26,13 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Unavailable, UnknownInstance, UnknownService
 from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Source
 
+# The polling interval of a read that waits for this node to reach a minimum revision. It is short,
+# because replication usually takes only milliseconds.
 WAIT_STEP_S: Final = 0.01
-"""The polling interval of a read that waits for this node to reach a minimum revision.
 
-The interval is short because replication usually takes only milliseconds.
-"""
+# After this many polls, the read fails, and the client should try another node. A healthy follower
+# catches up in far fewer.
 WAIT_STEPS: Final = 20
-"""The number of times a read polls for a minimum revision before it fails.
-
-A healthy follower catches up in far fewer polls. If this node does not catch up, the client should
-try another node.
-"""
 
 
 class RemoteSite(Protocol):

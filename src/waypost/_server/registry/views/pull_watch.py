@@ -18,27 +18,22 @@ from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
-FEEDS_MAX: Final = 1024
-"""The maximum number of event streams per node. Each tenant has a share (see ``tenants``)."""
-_PENDING_CHANGES_MAX: Final = 256
-"""The number of buffered changes at which delivery to a stream is paused.
+FEEDS_MAX: Final = 1024  # The event streams of a node. Each tenant has a share (see `tenants`).
 
-The limit bounds the memory use of each stream.
-"""
+# Delivery to a stream pauses at this many buffered changes, which bounds its memory.
+_PENDING_CHANGES_MAX: Final = 256
 
 
 class FeedSnapshot(msgspec.Struct, frozen=True):
     revision: int
     records: Records
+    # The routing rule, if any, of each service that involves another site (a linked registry).
+    # Every change to such a service causes a new snapshot.
     remote: dict[str, RoutingRule | None]
-    """The routing rule, if any, of each service that involves another site (a linked registry).
-
-    Every change to such a service causes a new snapshot.
-    """
 
 
+# An int is the current revision, if nothing has changed.
 FeedItem = FeedSnapshot | ChangeBatch | int
-"""An item in a feed: a snapshot, a batch of changes, or the current revision if nothing changed."""
 
 
 class Feed:
@@ -50,8 +45,8 @@ class Feed:
 
     def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
         self._reads = reads
+        # The watch selects its services by name, instead of covering all of them.
         self._is_named = bool(service or options.only)
-        """Whether the watch selects its services by name, instead of covering all of them."""
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()

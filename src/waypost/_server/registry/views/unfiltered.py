@@ -26,8 +26,8 @@ from waypost.model import Query, Revision, ServiceName, Source
 lazy from waypost._server.registry.sites.all_sites import MergedSites, Sites
 lazy from waypost._server.registry.sites.site import Site
 
+# A rollback is reported for long enough that an alert reaches an operator.
 REPORTED_NS: Final = 15 * 60 * 1_000_000_000
-"""How long a rollback is reported, which is long enough for an alert to reach an operator."""
 
 
 class RollbackDetector:
@@ -38,8 +38,8 @@ class RollbackDetector:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        # A client's revision that this node had not reached, and the time of the report.
         self.unconfirmed: tuple[Revision, int] | None = None
-        """A client's revision that this node had not reached, and the time of the report."""
         self._reported_until_ns = 0
 
     def note_client_revision(self, revision: Revision) -> None:
@@ -83,17 +83,13 @@ class LocalView(ReadView):
         self._sites = sites
         self._responses: ResponseCache = node.observers.responses
         self._watches: Watches = node.observers.watches
+        # The cached header of the last `Resolved` message, as (revision, age, encoded bytes). The
+        # initial revision -1 matches no real one.
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        """The cached header of the last ``Resolved`` message, as (revision, age, encoded bytes).
-
-        The initial revision -1 matches no real one.
-        """
-        self._local = self
-        """The view of the local site. All views use its ``_at_site`` and ``_across`` caches."""
-        self._at_site: dict[str, ReadView] = {}
-        """The views of remote sites, by site name."""
+        self._local = self  # All views use the `_at_site` and `_across` caches of the local one.
+        self._at_site: dict[str, ReadView] = {}  # The views of remote sites, by name.
+        # The merged views, by the set of sites that they always include.
         self._across: dict[frozenset[str], ReadView] = {}
-        """The merged views, by the set of sites that they always include."""
 
     @property
     def name(self) -> str:

@@ -19,12 +19,10 @@ from typing import Final, NamedTuple
 from waypost._server.catalog.access.token_expiry import JUMP_MS, TIME_ENTRY_EVERY_MS
 from waypost._server.catalog.state import Catalog
 
+# How long a node waits after recording the time before it does so again, unless its clock jumps.
+# With etcd as the log, every node records the time. Without this pause, nodes whose wall clocks
+# differ would correct each other endlessly.
 _REPEAT_AFTER_MS: Final = JUMP_MS
-"""How long a node waits after recording the time before it does so again, unless its clock jumps.
-
-With etcd as the log, every node records the time. Without this pause, nodes whose wall clocks
-differ would correct each other endlessly.
-"""
 
 
 class _Moment(NamedTuple):
@@ -74,10 +72,9 @@ class ClusterClock:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._read_wall_ms = wall_ms
-        self._time: ClusterTime | None = None
-        """The running time, or None until ``stamp`` or ``follow`` has started it."""
+        self._time: ClusterTime | None = None  # None until `stamp` or `follow` has started it.
+        # When `mark_time_entry_if_due` last returned True.
         self._last_time_entry = _Moment(cluster_ms=0, wall_ms=0)
-        """The moment at which ``mark_time_entry_if_due`` last returned True."""
 
     @property
     def is_running(self) -> bool:

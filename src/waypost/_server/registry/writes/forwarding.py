@@ -32,41 +32,32 @@ from waypost._server.transport.peer_frames import (
 )
 from waypost.errors import ERRORS_BY_CODE, TimedOut, Unavailable, WaypostError
 
+# How long a write waits for a leader. This allows for several elections, but is shorter than the
+# overall write timeout.
 HOLD_NS: Final = 3_000_000_000
-"""How long a write waits for a leader to be elected.
 
-The value allows for several elections, but is shorter than the overall write timeout.
-"""
+# Without the leader's response in this time, a request counts as lost. A commit in a healthy
+# cluster takes much less.
 RESPONSE_TIMEOUT_NS: Final = 2_000_000_000
-"""How long to wait for the leader's response before the request is considered lost.
 
-A commit in a healthy cluster takes much less time.
-"""
+# A longer gap between two ticks is a stall of this node's event loop. The node cannot read
+# responses during a stall, so it does not count toward timeouts. Three times the tick interval is
+# well above normal jitter.
 STALL_NS: Final = 750_000_000
-"""The gap between two ticks above which this node's event loop is considered stalled.
 
-The node cannot read responses during a stall, so the stall does not count toward timeouts. The
-value is three times the tick interval, which is well above normal jitter.
-"""
+# The most `Forward` frames that may await the leader's response. Each has at most `PART_BYTES_MAX`
+# bytes, so one follower can fill at most half of the leader's queue for forwarded writes.
 UNDER_WAY_MAX: Final = 16
-"""The maximum number of ``Forward`` frames that may be waiting for the leader's response.
 
-Each frame has at most ``PART_BYTES_MAX`` bytes, so one follower can fill at most half of the
-leader's queue for forwarded writes.
-"""
-PARTS_MAX: Final = 2_048
-"""The maximum number of writes per frame. Decoding a larger frame could stall the leader."""
-PART_BYTES_MAX: Final = 1 << 20
-"""The maximum payload size of a frame. The value equals the size limit of one log entry."""
+PARTS_MAX: Final = 2_048  # The writes per frame. Decoding more could stall the leader.
+PART_BYTES_MAX: Final = 1 << 20  # The payload of a frame has the same limit as a log entry.
 
+# Sends a frame, given the node id, the kind and the body. Returns False if it was not sent.
 Send = Callable[[int, int, bytes], bool]
-"""Sends a frame, given the node id, the kind and the body. Returns False if it was not sent."""
 
+# A committed batch: its log index, its request id, its writes and the leader's response. Such
+# tuples sort by log index. A plain tuple is the cheapest type to create on this hot path.
 _Committed = tuple[int, int, Proposal, Forwarded]
-"""A committed batch: its log index, its request id, its writes and the leader's response.
-
-Such tuples sort by log index. A plain tuple is the cheapest type to create on this hot path.
-"""
 
 
 class _Sent:
@@ -77,8 +68,8 @@ class _Sent:
     def __init__(self, leader: int, proposal: Proposal, since_ns: int, sent_ns: int) -> None:
         self.leader = leader
         self.proposal = proposal
+        # Since when the writes have waited for a leader. A retry keeps it.
         self.since_ns = since_ns
-        """The time from which the writes have waited for a leader, which a retry keeps."""
         self.sent_ns = sent_ns
 
 
@@ -96,20 +87,16 @@ class Forwarding:
         self.send = send
         self._clock = clock
         self._open = Proposal()
-        self._open_since_ns = 0
-        """The time from which the writes in ``_open`` have waited. ``HOLD_NS`` counts from it."""
-        self._sent: dict[int, _Sent] = {}
-        """The batches that await the leader's response, by request id."""
+        self._open_since_ns = 0  # Since when the writes in `_open` have waited (see `HOLD_NS`).
+        self._sent: dict[int, _Sent] = {}  # Awaiting the leader's response, by request id.
+        # A heap of the batches that this node has yet to apply, lowest log index first.
         self._committed: list[_Committed] = []
-        """A heap of the batches that this node has yet to apply, lowest log index first."""
+        # The deduplication ids of queued writes that a previous leader may already have committed.
         self._uncertain: set[Origin] = set()
-        """The deduplication ids of queued writes that a previous leader may already have committed.
-        """
         # Seed the counter from the clock, so that request ids are not reused after a restart. The
         # leader may still respond to writes that this node forwarded before it restarted.
         self._last_request_id = clock()
-        self._ticked_ns = clock()
-        """The time of the last ``tick``. A long gap until the next one shows a stall."""
+        self._ticked_ns = clock()  # A long gap until the next `tick` shows a stall.
         self.waiting_commands = 0
         self.waiting_bytes = 0
 
@@ -378,13 +365,11 @@ class RemoteReceiver:
         self._send = send
         self._src = src
         self._batch_id = batch_id
-        self._missing = parts
-        """The number of writes without a result."""
+        self._missing = parts  # The number of writes without a result.
         self._has_failed = False
         self._outcomes: list[list[Outcome]] = [[]] * parts
         self._revisions = [0] * parts
-        self._index = 0
-        """The highest revision among the writes, which the follower must apply to respond."""
+        self._index = 0  # The writes' highest revision, which the follower must apply to respond.
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Store the result of one write, and respond to the follower if it was the last."""

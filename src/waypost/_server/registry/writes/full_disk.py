@@ -84,22 +84,21 @@ EVICTING: Final = (
 # The health states in which an instance receives calls.
 _USABLE: Final = ("passing", "warning")
 
+# The space that an entry needs in addition to its writes. The entry, its commit record and the mark
+# of its sync each fill up a sector of 512 bytes.
 ENTRY_BYTES: Final = 1_536
-"""The space that an entry needs in addition to its writes.
 
-The entry, its commit record and the mark of its sync each fill up a sector of 512 bytes.
-"""
-WRITE_BYTES: Final = 32
-"""The space for the sequence number and the headers of one write."""
+WRITE_BYTES: Final = 32  # For the sequence number and the headers of one write.
+
+# A write requires `free >= 2 * spent`, so one tenant cannot use up the space of the others.
 _WRITE_FACTOR: Final = 2
-"""A write requires ``free >= 2 * spent``, so one tenant cannot use up the space of the others."""
-_REMOVAL_FACTOR: Final = 8
-"""A removal requires ``free >= 8 * spent``, so removals stop well before registrations do."""
-_REREGISTRATION_BYTES: Final = 256 << 10
-"""The space that removals always leave, because a new leader does not know the earlier spending.
 
-A tenant's part of it is enough for about 50 writes.
-"""
+# A removal requires `free >= 8 * spent`, so removals stop well before registrations do.
+_REMOVAL_FACTOR: Final = 8
+
+# The space that removals always leave, because a new leader does not know the earlier spending. A
+# tenant's part of it is enough for about 50 writes.
+_REREGISTRATION_BYTES: Final = 256 << 10
 
 
 def is_essential(command: commands.Command) -> bool:
@@ -186,8 +185,7 @@ class _Write(NamedTuple):
     receiver: OutcomeReceiver
     request_id: int
     origin: Origin | None
-    protocol: str
-    """The protocol in which a client has sent the write, or "" if none is recorded."""
+    protocol: str  # In which a client has sent the write, or "" if none is recorded.
 
     @property
     def size(self) -> int:
@@ -223,12 +221,10 @@ class Reserve:
     """Divides the reserve among tenants, from the time at which the disk became full."""
 
     def __init__(self, has_room: Callable[[int], bool]) -> None:
-        self._has_room = has_room
-        """Returns whether the log still has the given number of bytes free."""
-        self._spent: Counter[_Budget] = Counter()
-        """The bytes that each budget has used since the disk became full."""
+        self._has_room = has_room  # Returns whether the log still has that many bytes free.
+        self._spent: Counter[_Budget] = Counter()  # In bytes, since the disk became full.
+        # The part that the latest batch has added.
         self._spent_on_batch: Counter[_Budget] = Counter()
-        """The part of ``_spent`` that the latest batch has added."""
 
     def refund(self) -> None:
         """Cancel the charges of the latest batch, because the log has not stored it."""

@@ -32,8 +32,8 @@ class OwnWrites:
 
     def __init__(self, offer: Callable[[bytes, OutcomeReceiver, int, None, str], None]) -> None:
         self._offer = offer
+        # Receives the name of a write that was refused unexpectedly, and the refusal.
         self.on_bug: Callable[[str, WaypostError], None] = _raise
-        """Receives the name of a write that was refused unexpectedly, and the refusal."""
 
     def offer(
         self,

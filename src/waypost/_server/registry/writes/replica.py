@@ -32,12 +32,9 @@ from waypost.errors import WaypostError
 from waypost.model import Revision
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
+# The size limit of a log entry, which bounds the time to replicate and apply one. Writes that do
+# not fit go into the next entry. A write that exceeds the limit by itself gets a separate entry.
 BATCH_BYTES_MAX: Final = 1 << 20
-"""The size limit of a log entry, which bounds the time to replicate and apply one entry.
-
-Writes that do not fit go into the next entry. A write that exceeds the limit by itself is stored in
-a separate entry.
-"""
 
 
 class OutcomeReceiver(Protocol):
@@ -56,11 +53,9 @@ class OutcomeReceiver(Protocol):
         ...
 
 
+# One queued write: its bytes, commands, receiver, request id, origin and protocol. A plain tuple is
+# the cheapest type to create and unpack on this hot path.
 Item = tuple[bytes, list[Command], OutcomeReceiver, int, Origin | None, str]
-"""One queued write: its bytes, commands, receiver, request id, origin and protocol.
-
-A plain tuple is the cheapest type to create and unpack on this hot path.
-"""
 
 
 _part_of: Final = itemgetter(0)
@@ -68,8 +63,7 @@ _commands_of: Final = itemgetter(1)
 _origin_of: Final = itemgetter(4)
 _protocol_of: Final = itemgetter(5)
 
-OnBug = Callable[[Exception], None]
-"""Receives an exception that a submitter's callback has raised."""
+OnBug = Callable[[Exception], None]  # Receives an exception from a submitter's callback.
 
 
 def _reraise(bug: Exception) -> None:
@@ -83,11 +77,9 @@ class Proposal:
 
     def __init__(self) -> None:
         self.items: list[Item] = []
+        # The number of writes at the front that may already use the log's last free space. This
+        # matters only while the disk is full, when `full_disk.Reserve` rations that space.
         self.admitted = 0
-        """The number of writes at the front that may already use the log's last free space.
-
-        This matters only while the disk is full, when ``full_disk.Reserve`` rations that space.
-        """
 
     @property
     def parts(self) -> list[bytes]:
@@ -153,12 +145,11 @@ class Replica:
     def __init__(self, catalog: Catalog, on_bug: OnBug = _reraise) -> None:
         self.catalog = catalog
         self._on_bug = on_bug
-        self.waiting_commands = 0
-        """The number of pending commands. Admission control uses this count to detect overload."""
+        self.waiting_commands = 0  # Admission control uses this count to detect overload.
         self.waiting_bytes = 0
         self._open = Proposal()
+        # The batches that await their commit, by batch id, each with its decoded log entry.
         self._sealed: dict[int, tuple[Proposal, LogBatch]] = {}
-        """The batches that await their commit, by batch id, each with its decoded log entry."""
         self._last_batch_id = 0
 
     @property

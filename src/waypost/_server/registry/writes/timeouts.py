@@ -16,25 +16,19 @@ from waypost._base.protocol.native.commands import Outcome
 from waypost._base.protocol.native.provider_wire import Outcomes
 from waypost.errors import TimedOut, WaypostError
 
+# Allows time to wait for a leader, and to forward the write to it once.
 WRITE_TIMEOUT_S: Final = 5.0
-"""The overall timeout for a write.
 
-The value allows time to wait for a leader and to forward the write to that leader once.
-"""
-
+# A future, and the number of consecutive commands of a write whose outcomes it receives.
 Waiter = tuple["asyncio.Future[Outcomes]", int]
-"""A future, and the number of consecutive commands of a write whose outcomes it receives."""
 
+# The factor by which the write timeouts can grow. A forwarded write waits for up to four syncs in a
+# row. Its timeout then suffices for syncs of 2 s.
 SLOWDOWN: Final = 5
-"""The factor by which the write timeouts can grow.
 
-A forwarded write waits for up to four syncs in a row. Its timeout then suffices for syncs of 2 s.
-"""
+# After this time without progress, the log's disks count as hung rather than slow, and writes fail
+# after their normal timeouts.
 HUNG_NS: Final = 10_000_000_000
-"""How long the log may make no progress before its disks count as hung rather than slow.
-
-From then on, writes fail after their normal timeouts.
-"""
 
 
 class AwaitedWrites:
@@ -42,12 +36,11 @@ class AwaitedWrites:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
+        # The deadline and the waiters of each write by request id, oldest first.
         self._waiting: dict[int, tuple[float, Sequence[Waiter]]] = {}
-        """The deadline and the waiters of each write by request id, oldest first."""
         self._last_request_id = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._extended_s = 0.0
-        """The total time by which ``extend`` has postponed the timeouts."""
+        self._extended_s = 0.0  # The total time by which `extend` has postponed the timeouts.
 
     def _now_s(self) -> float:
         """Return the time on the clock of the deadlines, which ``extend`` sets back."""
@@ -101,8 +94,8 @@ class SlowLog:
 
     def __init__(self, now_ns: int) -> None:
         self._ticked_ns = now_ns
+        # The last tick at which the log had committed something new or was idle.
         self._progressed_ns = now_ns
-        """The last tick at which the log had committed something new or was idle."""
         self._revision = 0
 
     @property
