@@ -66,12 +66,11 @@ __all__ = [
     "WaypostError",
 ]
 
-MESSAGE_CHARS_MAX: Final = 2_048
-"""The maximum length of an error message. Only a message that quotes long input is shortened."""
-_FIELD_CHARS_MAX: Final = 253
-"""The maximum length of an error's field name, which can be a metadata key from a client."""
+MESSAGE_CHARS_MAX: Final = 2_048  # Only a message that quotes long input is shortened.
+_FIELD_CHARS_MAX: Final = 253  # An error's field name can be a metadata key from a client.
 
 
+# The secrets that can be recognized in any text, even if their end has been cut off.
 _SECRET: Final = (
     # A token, an invite or a cluster secret: the text after "wpt_", "wpn_" or "wps_".
     r"(?<=wp[nst]_)\w{16,}"
@@ -82,9 +81,9 @@ _SECRET: Final = (
     # The credentials in a URL: the "user:password" in "https://user:password@host".
     r"|(?<=://)[^\s/@]{1,300}+(?=@)"
 )
-"""The secrets that can be recognized in any text, even if their end has been cut off."""
+
+# The longest secret is a JWT. This bounds the search in a long text.
 _SECRET_CHARS_MAX: Final = 4_000
-"""The length of the longest secret, which is a JWT. It bounds the search in a long text."""
 
 
 class WaypostError(Exception):
@@ -344,6 +343,7 @@ class StorageFailed(WaypostError):
     code = "storage-failed"
 
 
+# The errors that can be sent to clients.
 ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
     error.code: error
     for error in (
@@ -370,7 +370,6 @@ ERRORS_BY_CODE: dict[str, type[WaypostError]] = {
         ProtocolViolation,
     )
 }
-"""The error classes that can be sent to clients, keyed by error code."""
 
 
 def unsupported_format(subject: str, found: int, supported: int) -> CorruptData:

@@ -61,8 +61,8 @@ class _Recreated[Wrapped: OnClientLoop]:
         self._client = client
         self._create = create
         registry = client.get()
+        # The client and its object are one value, so that threads see a matching pair.
         self._live = registry, self._open(core_of(registry))
-        """The client and its object. They are one value, so that threads see a matching pair."""
 
     def _wrapped(self) -> Wrapped:
         """Return the object of the current process, creating it first after a fork."""

@@ -37,8 +37,7 @@ from waypost._client.link.connection import NodeConnection
 from waypost.errors import Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 
-NO_STALE_LIMIT: Final = -1
-"""The value of ``max_stale_ms`` that accepts data of any age."""
+NO_STALE_LIMIT: Final = -1  # The `max_stale_ms` that accepts data of any age.
 
 
 class ResolveResult(msgspec.Struct, frozen=True, gc=False):
@@ -86,8 +85,8 @@ class Lookup:
         self._query = query
         self._consistency: wire.Consistency = consistency
         self._max_stale_ms = max_stale_ms
+        # The caller has ruled out a cached result in place of the node's response.
         self._wants_fresh = consistency != "default" or max_stale_ms >= 0
-        """Whether the caller has ruled out a cached result in place of the node's response."""
 
     async def run(self) -> ResolveResult:
         """Look up the service. This must run on the client loop."""

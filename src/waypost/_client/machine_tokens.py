@@ -87,8 +87,8 @@ class DeployRights(NamedTuple):
     """The programs that a caller may deploy."""
 
     identity: str
+    # The names in the caller's grant `deploy`, or None for an admin, who may deploy all.
     programs: tuple[str, ...] | None
-    """The names in the caller's grant ``deploy``, or None for an admin, who may deploy all."""
 
 
 async def deploy_rights(server: str) -> DeployRights:

@@ -11,8 +11,8 @@ from waypost._client.core import ClientCore
 from waypost._client.rollouts import POLL_S
 from waypost.errors import WaypostError
 
+# The first interval is short, because a first check often passes soon.
 _POLL: Final = Backoff(base_ms=50, cap_ms=round(POLL_S * 1000))
-"""The first interval is short, because a first check often passes soon."""
 
 
 async def follow_readiness(

@@ -85,12 +85,11 @@ from waypost.model import (
 
 log = SafeLogger("waypost.client")
 
+# How often a provider looks for load to report after about ten seconds without any.
 IDLE_REPORT_S: Final = 1.0
-"""How often a provider looks for load to report after about ten seconds without any."""
+
 TTL_DEFAULT_S: Final = TTL_MS_DEFAULT / 1000
-"""The default lease, in seconds. See ``TTL_MS_DEFAULT``."""
 GRACE_DEFAULT_S: Final = GRACE_MS_DEFAULT / 1000
-"""The default grace period, in seconds. See ``GRACE_MS_DEFAULT``."""
 
 
 class ServiceList(msgspec.Struct, frozen=True, gc=False):
@@ -127,8 +126,8 @@ class Registry:
         self._namespace = core.namespace
         self._requests = core.requests
         self._session = core.session
+        # The handle for each `LiveService`, for as long as the application refers to it.
         self._services: WeakValueDictionary[LiveService, Service] = WeakValueDictionary()
-        """The handle for each ``LiveService``, for as long as the application refers to it."""
 
     # Registering instances
 

@@ -11,10 +11,9 @@ from waypost._client.settings.namespace import verbatim
 from waypost.errors import UnknownRollout, WaypostError
 from waypost.model._names import command_argument
 
-POLL_S: Final = 1.0
-"""The interval between status requests. Nodes decide at the same interval."""
+POLL_S: Final = 1.0  # The interval between status requests. Nodes decide at the same interval.
+# How long to keep following a rollout without a response. This outlasts a cluster's restart.
 OUTAGE_S_MAX: Final = 300.0
-"""How long to keep following a rollout without a response. This outlasts a cluster's restart."""
 
 
 async def follow(

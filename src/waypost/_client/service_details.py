@@ -11,8 +11,8 @@ from waypost._base.protocol.native.wire import Inspect
 from waypost._client.registry import Registry, core_of
 from waypost.errors import UnknownInstance, UnknownService
 
+# An incarnation that no instance has, so that forgetting a crash cannot remove a new instance.
 _NO_INCARNATION: Final = 2**53 - 1
-"""An incarnation that no instance has, so that forgetting a crash cannot remove a new instance."""
 
 
 async def details_of(registry: Registry, name: str) -> ServiceDetails:

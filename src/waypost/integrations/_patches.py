@@ -17,6 +17,7 @@ from waypost._base.installation import RestartNeededError
 from waypost._client.settings.variables import NO_PATCH_VARIABLE
 lazy from waypost._base.os.safe_logging import SafeLogger
 
+# Maps a library's module to its patch, which is a module with `install(module, registry)`.
 CLIENT_PATCHES: Final[dict[str, str]] = {
     "aiohttp": "aiohttp._client_patch",
     "grpc._channel": "grpc._client_patch",
@@ -27,7 +28,8 @@ CLIENT_PATCHES: Final[dict[str, str]] = {
     "urllib.request": "_urllib.client_patch",
     "urllib3": "urllib3._client_patch",
 }
-"""Maps a library's module to its patch, which is a module with ``install(module, registry)``."""
+
+# Maps a library's module to its patch, which is a module with `install(module)`.
 SERVER_PATCHES: Final[dict[str, str]] = {
     "aiohttp.web": "aiohttp._server_patch",
     "celery.worker.worker": "celery._server_patch",
@@ -54,14 +56,13 @@ SERVER_PATCHES: Final[dict[str, str]] = {
     "werkzeug._reloader": "_servers.development",
     "werkzeug.serving": "_servers.development",
 }
-"""Maps a library's module to its patch, which is a module with ``install(module)``."""
-automatic: dict[str, dict[str, Any]] = {}
-"""The service names from ``waypost run`` or ``waypost.instrument``, each with its options.
 
-A patched server registers its application under these names, without a change to the application.
-"""
+# The service names from `waypost run` or `waypost.instrument`, each with its options. A patched
+# server registers its application under these names, without a change to the application.
+automatic: dict[str, dict[str, Any]] = {}
+
+# The requested patches of each library's module, each with the arguments for its `install`.
 _patches: dict[str, dict[str, tuple[object, ...]]] = {}
-"""The requested patches of each library's module, each with the arguments for its ``install``."""
 
 
 class UnsupportedVersionError(Exception):
@@ -116,8 +117,7 @@ class _Finder:
     """Lets the other finders find a library, and wraps its loader."""
 
     def __init__(self) -> None:
-        self._searches: set[tuple[int, str]] = set()
-        """The searches in progress, as thread id and module name."""
+        self._searches: set[tuple[int, str]] = set()  # In progress, as thread id and module name.
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         if name not in _patches:

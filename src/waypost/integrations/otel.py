@@ -12,8 +12,8 @@ from waypost._client.calls.report import CallReport, observers
 
 __all__ = ["instrument"]
 
+# A subset of the histogram buckets that OpenTelemetry recommends for HTTP durations.
 _BUCKETS_S: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10)
-"""The histogram buckets, a subset of those that OpenTelemetry recommends for HTTP durations."""
 
 
 def instrument(

@@ -6,8 +6,7 @@ again. Any cache may be cleared at any time.
 
 from typing import Final
 
-valid_services: Final[dict[str, str]] = {}
-"""The canonical form of each service name."""
+valid_services: Final[dict[str, str]] = {}  # The canonical form of each service name.
 valid_hosts: Final[set[str]] = set()
 valid_texts: Final[set[str]] = {""}
 valid_keys: Final[set[str]] = set()

@@ -14,12 +14,15 @@ from waypost.errors import Invalid, shortened
 
 _LABEL: Final = r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
 _NAMESPACED: Final = re.compile(rf"({_LABEL})/([\w.-]+)", re.ASCII)
+
+# Matches a service, its namespace, and optionally a site.
 _DOTTED: Final = re.compile(
     rf"([\w.-]+)\.service\.({_LABEL})\.ns(\.{_LABEL})?", re.ASCII | re.IGNORECASE
 )
-"""Matches a service, its namespace, and optionally a site."""
+
+# For JSON Schemas. A namespace may be empty, or "/" for none.
 NAMESPACE_PATTERN: Final = f"^/?({_LABEL})?$"
-"""The JSON Schema pattern of a namespace that may be empty, or "/" for none."""
+
 _is_label: Final = re.compile(_LABEL).fullmatch
 
 

@@ -32,13 +32,11 @@ from waypost.integrations.httpx._internals import (
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import origin_of, url_of
 
+# The request extension with the origin (scheme, host and port) of the called provider. A redirect
+# inherits the extension. If the origin of its URL differs, it goes to another server.
 PROVIDER_EXTENSION: Final = "waypost_provider"
-"""The request extension that holds the origin (scheme, host and port) of the called provider.
 
-A redirect inherits the extension. If the origin of its URL differs, it goes to another server.
-"""
-_KEEP_ALIVE_CONNECTIONS: Final = 20
-"""The number of idle connections that a client with mutual TLS keeps, which is httpx's default."""
+_KEEP_ALIVE_CONNECTIONS: Final = 20  # For a client with mutual TLS. It is httpx's default.
 
 
 type _Client = httpx2.Client  # Unlike the annotation of a field, an alias does not import httpx2.
@@ -62,8 +60,8 @@ class HttpClients:
         self._hooks: dict[str, Any] = {"request": [partial(_prepare_redirect, router)]}
         self._clients: _Clients | None = None
         self._lock = threading.Lock()
+        # The clients with mutual TLS and their contexts, by server name and use of keep-alive.
         self._secured: dict[tuple[str, bool], tuple[MutualTls, httpx2.Client]] = {}
-        """The clients with mutual TLS and their contexts, by server name and use of keep-alive."""
 
     def secured_client(self, context: MutualTls, *, keep_alive: bool) -> httpx2.Client:
         """Return a client for the providers of one service that have mutual TLS.
@@ -224,15 +222,11 @@ class Choice(NamedTuple):
     registry: ServiceRegistry
     service: LiveService
     endpoint: TrackedEndpoint
-    """The provider's instance, with the statistics that the balancer keeps for it."""
-    is_ambiguous: bool
-    """Whether a provider of another service has the same scheme, host and port."""
+    is_ambiguous: bool  # A provider of another service has the same scheme, host and port.
     key: AffinityKey | None
+    # The name that the certificate must have. It cannot be the host in the URL, because the
+    # provider has chosen that host itself.
     tls_name: str
-    """The name that the certificate must have.
-
-    The host in the URL cannot be that name, because the provider has chosen the host itself.
-    """
 
     @property
     def is_gone(self) -> bool:
@@ -250,8 +244,7 @@ class ProviderCall(SyncCall["httpx2.Response"]):
     to ``send``, and asks ``classify`` what an exception means.
     """
 
-    _has_sent = False
-    """Whether the current attempt has begun to send its request."""
+    _has_sent = False  # The current attempt has begun to send its request.
     status_field = "status_code"
 
     def __init__(
@@ -269,8 +262,7 @@ class ProviderCall(SyncCall["httpx2.Response"]):
         self.key = choice.key
 
         base = url_of(choice.endpoint.instance).rstrip("/")
-        self._suffix = url.removeprefix(base)
-        """The path and query that the caller has appended to the provider's base URL."""
+        self._suffix = url.removeprefix(base)  # The path and query that the caller has appended.
         # Fail over only if the URL definitely belongs to this service. If the base URL ends with
         # "/api", then "/api/items" belongs to it, but "/api2" does not.
         is_under_base = not self._suffix or self._suffix.startswith(("/", "?"))

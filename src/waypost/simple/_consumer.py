@@ -30,16 +30,13 @@ from waypost.simple._urls import origin_of, url_of
 
 log = SafeLogger("waypost.client")
 
+# The most URLs from `get_service_url` that are remembered, so that those of removed providers do
+# not accumulate.
 CHOSEN_MAX: Final = 4096
-"""The maximum number of provider URLs that a consumer remembers from ``get_service_url``.
 
-The limit keeps the URLs of removed providers from accumulating in memory.
-"""
+# Above this number, the oldest URL is dropped if its provider was removed. Below it, a call to a
+# removed provider's URL still fails over to another provider.
 CHOSEN_PRUNE_ABOVE: Final = 256
-"""The number of cached URLs above which the oldest is dropped if its provider was removed.
-
-Below this number, a call to a removed provider's URL still fails over to another provider.
-"""
 
 
 class ServiceConsumer:
@@ -85,8 +82,8 @@ class ServiceConsumer:
         self._callers_registry = registry
         self._registry = registry or ServiceRegistry()
         self._policy: PolicyName | PolicyFunction | None = policy
+        # The latest pick for each origin, oldest first. `call_service` looks its URL up here.
         self._chosen = OrderedDict[str, Choice]()
-        """The latest pick for each origin, oldest first. ``call_service`` looks its URL up here."""
 
         if policy == "affinity":
             # A Balancer with this policy requires a function that finds the key in a request. Here,

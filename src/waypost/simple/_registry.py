@@ -80,8 +80,9 @@ class ServiceRegistry:
             raise
 
         self._views: dict[tuple[str, PolicyName | PolicyFunction | None], BlockingService] = {}
+        # The instances and the URLs of the latest `get_services`, for each of `_views`.
         self._listed: dict[str, tuple[tuple[Instance, ...], tuple[str, ...]]] = {}
-        """The instances and the URLs of the latest ``get_services``, for each of ``_views``."""
+
         self._registered: dict[tuple[str, str], BlockingRegistration] = {}
         self._lock = threading.Lock()
         if embedded:

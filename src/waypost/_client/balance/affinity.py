@@ -25,20 +25,16 @@ from typing import Final
 from waypost._base.protocol.generated_ids import lasting_name
 from waypost._client.balance.endpoint import TrackedEndpoint
 
+# The consecutive failures after which the process's instance may be ejected. Moving to another
+# instance ends the process's sessions, so a few bad requests must not be enough.
 _BROKEN_FAILURES: Final = 5
-"""The number of consecutive failures after which the process's instance may be ejected.
 
-Moving to another instance ends the process's sessions, so a few bad requests must not be
-enough.
-"""
-_BROKEN_NS: Final = 2_000_000_000
-"""How long the instance must also have kept failing, so that a brief fault is not enough."""
+_BROKEN_NS: Final = 2_000_000_000  # The failures must also last this long, unlike a brief fault.
 
 AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
 
-_COLUMNS: Final = 1024
-"""The number of precomputed bytes per instance. The instances' shares of the keys vary by 3%."""
+_COLUMNS: Final = 1024  # Precomputed bytes per instance. The shares of the keys vary by 3%.
 _LEVELS: Final = bytes(range(256))
 
 
@@ -58,8 +54,7 @@ class CallersInstance:
     def __init__(self, endpoint: TrackedEndpoint) -> None:
         self.endpoint = endpoint
         self._failures = 0
-        self._began_ns = 0
-        """The time of the first of the consecutive failures."""
+        self._began_ns = 0  # The time of the first of the consecutive failures.
 
     def note_served(self) -> None:
         self._failures = 0
@@ -131,10 +126,10 @@ class Ranking:
         self._is_large = len(endpoints) > len(_LEVELS) // 4
 
         known = previous._rows_by_name() if previous else {}
+        # One row of pseudorandom bytes for each instance.
         self._table = b"".join([known.get(name) or _row_of(name) for name in self.names.values()])
-        """One row of pseudorandom bytes for each instance."""
+        # The used columns of a large table. Gathering one misses the CPU's cache for each row.
         self._columns: dict[int, bytes] = {}
-        """The used columns of a large table. Gathering one misses the CPU's cache for each row."""
 
     def _rows_by_name(self) -> dict[str, memoryview]:
         table = memoryview(self._table)

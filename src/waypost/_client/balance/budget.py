@@ -28,50 +28,43 @@ from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.retries import FailureKind
 from waypost.model import InstanceId
 
+# This many responses make up for a failure, and earn a token. The ratio is from gRFC A6's example,
+# and limits retries to a tenth of the successful calls.
 _RESPONSES_PER_FAILURE: Final = 10
-"""The number of responses that make up for a failure, and that earn a token.
 
-This is the ratio in gRFC A6's example. It limits retries to a tenth of the successful calls.
-"""
+# The tokens that a retry after a reset costs. Servers and gateways close all idle connections at
+# once, and the requests on those add no load.
 _RESET_COST: Final = 1 / 16
-"""The tokens that a retry after a reset costs.
 
-Servers and gateways close all idle connections at once, and the requests on those add no load.
-"""
+# The longest time for which a failure makes its instance count as failing. It spans several calls
+# of a process that calls rarely, which would otherwise forget each failure and retry every call.
 _FAILURE_MEMORY_S: Final = 60.0
-"""The longest time for which a failure makes its instance count as failing.
 
-The time spans several calls of a process that calls rarely. If that process forgot each failure
-before its next call, it would retry every call.
-"""
+# The spare token's refill time while no response arrives.
 _SPARE_REFILL_S: Final = _FAILURE_MEMORY_S
-"""How long the spare token takes to refill while no response arrives."""
+# Earned tokens decay, or a long healthy period would pay for a flood of retries.
 _HALF_LIFE_S: Final = 1.0
-"""The half-life of earned tokens. A long healthy period must not pay for a flood of retries."""
-_RECENT_RESPONSE_S: Final = 1.0
-"""How long a response counts as evidence that its instance works."""
+_RECENT_RESPONSE_S: Final = 1.0  # How long a response counts as evidence that its instance works.
+
+# How long an instance counts as failing after a timeout, even if it responds in time again. In an
+# overloaded service, the first instance to work off its queue would otherwise get the retries for
+# all others, and fall behind again. At 80% load, this can repeat forever.
 _SETTLING_S: Final = 6.0
-"""How long an instance counts as failing after a timeout, even if it responds in time again.
 
-In an overloaded service, the first instance to work off its queue would otherwise get the retries
-for all others, and fall behind again. At 80% load, this can repeat forever.
-"""
+# Retries need no token while at most this many instances fail, even in a large service. The limit
+# of half the instances is not enough, because a process that calls rarely would need minutes to see
+# half of a large service fail.
 _FEW_FAILING_MAX: Final = 3
-"""The number of failing instances up to which retries need no token, even in a large service.
 
-The limit of half the instances is not enough, because a process that calls rarely would need
-minutes to see half of a large service fail.
-"""
+# Instances that have the same version, or the same zone, often fail together.
 _FAILURE_DOMAINS: Final = (attrgetter("instance.version"), attrgetter("instance.zone"))
-"""Instances that have the same version, or the same zone, often fail together."""
 
 
 class RetryVerdict(NamedTuple):
     """The budget's decision about one retry."""
 
     is_allowed: bool
-    avoided: frozenset[InstanceId] = frozenset()
-    """The instances that the retry should use only if no other is left."""
+    avoided: frozenset[InstanceId] = frozenset()  # The retry uses these only if no other is left.
 
 
 class _History(msgspec.Struct):
@@ -84,8 +77,7 @@ class _History(msgspec.Struct):
     served_at_s: float = -inf
     timed_out_at_s: float = -inf
     erred_at_s: float = -inf
-    responses_owed: int = 0
-    """The number of responses that the instance needs to make up for its latest error."""
+    responses_owed: int = 0  # The responses still needed to make up for the latest error.
 
     def is_stalled(self, now_s: float) -> bool:
         """Return True if the instance counts as failing because of a timeout."""
@@ -106,16 +98,14 @@ class RetryBudget:
     """The limit on one process's retries to one service. Times are in seconds."""
 
     def __init__(self, now_s: float) -> None:
+        # The part up to 1 is the spare token, and the rest has been earned. As time passes, `_age`
+        # moves the balance toward 1, from above or from below.
         self._tokens = 1.0
-        """The balance. The part up to 1 is the spare token, and the rest has been earned.
 
-        As time passes, ``_age`` moves the balance toward 1, from above or from below.
-        """
         self._aged_at_s = now_s
-        """The time up to which ``_age`` has been applied."""
         self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
+        # The target of the latest retry. If it responds, the spare token is refilled at once.
         self._retried: TrackedEndpoint | None = None
-        """The target of the latest retry. If it responds, the spare token is refilled at once."""
 
     def _ensure_history(self, endpoint: TrackedEndpoint) -> _History:
         history = self._histories.get(endpoint)

@@ -21,18 +21,10 @@ from waypost._client.balance.policy import Policy, Rng
 from waypost._client.balance.shares import assign_shares
 from waypost.model import InstanceId
 
-SCANNED_MAX: Final = 64
-"""The maximum group size at which all instances are considered for a retry.
-
-In larger groups, only a random sample is considered, which keeps retries cheap.
-"""
+SCANNED_MAX: Final = 64  # In a larger group, a retry considers only a random sample, to stay cheap.
+# Sampling makes the cost of retries and outlier detection independent of a large pool's size.
 SAMPLE_SIZE: Final = 16
-"""The number of instances that are sampled for retries and outlier detection in large pools.
-
-Sampling keeps the cost of these operations independent of the pool size.
-"""
-_WORKING_RATE: Final = 0.05
-"""The error rate below which an instance works. A single failure stays below this rate."""
+_WORKING_RATE: Final = 0.05  # An instance works below this error rate. One failure stays below it.
 
 
 class Group:
@@ -41,23 +33,21 @@ class Group:
     def __init__(self, policy: Policy, random: Rng) -> None:
         self.policy = policy
         self._random = random
+        # `Routing.set_policy` assigns a new policy here. A policy cannot pick until it has
+        # instances, so `update_shares` passes them to `next_policy` first, and only then makes it
+        # the `policy`.
         self.next_policy = policy
-        """The policy that the group should use. ``Routing.set_policy`` assigns a new one here.
-
-        A new policy cannot pick until it has instances. ``update_shares`` therefore passes the
-        instances to ``next_policy`` first, and only then makes it the ``policy``.
-        """
+        # The value of `endpoints` that was last ranked, and its ranking.
         self._cached_ranking: tuple[tuple[TrackedEndpoint, ...], Ranking] = (), Ranking(())
-        """The value of ``endpoints`` that was last ranked, and its ranking."""
 
+        # The healthy instances, or the suspect ones if none is healthy.
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
-        """The healthy instances, or the suspect ones if none is healthy."""
+        # The other suspect instances of a version, which receive only retries.
         self.reserves: tuple[TrackedEndpoint, ...] = ()
-        """The other suspect instances of a version, which receive only retries."""
+        # The instances that should be serving, whether or not they are healthy.
         self.expected: Sequence[TrackedEndpoint] = ()
-        """The instances that should be serving, whether or not they are healthy."""
+        # The instances that the policy picks from. It is empty only if `endpoints` is.
         self.preferred: tuple[TrackedEndpoint, ...] = ()
-        """The instances that the policy picks from. It is empty only if ``endpoints`` is."""
 
     def update_shares(self, zone: str, now_ns: int) -> int:
         """Update the instances' shares and the policy, and return the time of the next update."""

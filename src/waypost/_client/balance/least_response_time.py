@@ -26,13 +26,11 @@ from waypost._client.balance.policy import Rng
 from waypost._client.balance.shares import lottery
 from waypost._client.balance.working_set import WorkingSet
 
+# After this many picks without an outcome, all instances are used again. The working set changes
+# only when it learns outcomes, so a consumer that reports none would call the same few instances
+# forever. Ordinary consumers stay below this number, although they leave fast calls unreported for
+# 30 ms at a time.
 _UNREPORTED_MAX: Final = 1_000
-"""The number of picks without an outcome after which all instances are used again.
-
-The working set changes its instances only when it learns the outcomes of calls. A consumer that
-reports no outcomes would therefore call the same few instances forever. Ordinary consumers stay
-below this number, although they leave fast calls unreported for 30 ms at a time.
-"""
 
 
 class LeastResponseTime:
@@ -42,16 +40,12 @@ class LeastResponseTime:
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._working_set = WorkingSet(random)
+        # A pick draws from these members of the working set. If their weights differ, `lottery` has
+        # repeated each member in proportion to its weight.
         self._tickets: Sequence[TrackedEndpoint] = ()
-        """The instances in the working set, which are called its members.
-
-        A pick draws from this sequence. If the members' weights differ, ``lottery`` has repeated
-        each member in proportion to its weight.
-        """
+        # For each member, the instances outside the set that may take a call while it is busy.
         self._overflow: Mapping[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
-        """For each member, the instances outside the set that may take a call while it is busy."""
-        self.compared: tuple[TrackedEndpoint, ...] = ()
-        """The two endpoints that the latest pick compared."""
+        self.compared: tuple[TrackedEndpoint, ...] = ()  # The two candidates of the latest pick.
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         self._working_set.replace(endpoints)

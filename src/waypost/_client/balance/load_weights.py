@@ -19,60 +19,26 @@ from typing import Final
 from waypost._client.balance._averages import median_low
 from waypost.model import InstanceId, LoadReport
 
+# The shortest interval between load reports, and between weight updates, which are called rounds.
+# It is short because stale weights would send all consumers to the same instances.
 REPORT_S: Final = 0.05
-"""The shortest interval between load reports, and between weight updates.
 
-Stale weights would make all consumers send their calls to the same instances, so the interval is
-short.
-"""
-LIGHTEST: Final = 0.003
-"""The minimum weight of an instance.
+LIGHTEST: Final = 0.003  # A slow instance must get a few calls, or its recovery stays unnoticed.
+_NEARLY_NORMAL: Final = 0.9  # A weight of at least this is not published, and so counts as 1.
+_DECAY: Final = 0.95  # Per round, so that the totals reflect about the last 20 rounds.
 
-A slow instance must still receive a few calls, so that its recovery can be detected.
-"""
-_NEARLY_NORMAL: Final = 0.9
-"""The weight from which an instance is left out of an update, so that it has a weight of 1."""
-_DECAY: Final = 0.95
-"""The factor by which the load totals are multiplied at each weight update.
-
-With this factor, the totals reflect roughly the last 20 updates.
-"""
+# How strongly slow responses and long request queues reduce a weight. The exponents were tuned with
+# benchmarks/balancing.
 _SPEED_EXPONENT: Final = 8
-"""The exponent that controls how strongly slow responses reduce an instance's weight.
-
-The value was tuned with ``benchmarks/balancing``.
-"""
 _QUEUE_EXPONENT: Final = 1.5
-"""The exponent that controls how strongly a long request queue reduces an instance's weight.
 
-The value was tuned with ``benchmarks/balancing``.
-"""
-_ALIKE_S: Final = 0.003
-"""An offset that is added to response times before they are compared.
-
-The offset keeps differences of about a millisecond from affecting the weights.
-"""
+_ALIKE_S: Final = 0.003  # Added to response times, so that a millisecond makes no difference.
+# A failure or rejection counts as this many typical response times, or failing would look fast.
 _FAILURE: Final = 8
-"""Each failure counts as this many typical response times.
-
-Without this penalty, an instance that fails quickly would appear fast. Rejections are
-reported as failures too.
-"""
-_ROUNDS_OPEN: Final = 4
-"""The number of weight updates for which a reported count of open requests stays valid.
-
-Keeping the count for several updates bridges the gap when the next report is late.
-"""
+_ROUNDS_OPEN: Final = 4  # A count of open requests lasts this long, to bridge a late report.
+# After this many rounds without a report, totals have decayed to almost zero, and are dropped.
 _ROUNDS_SILENT: Final = 200
-"""The number of weight updates without a report after which an instance's data is discarded.
-
-After this many updates, the instance's load totals have decayed to almost zero.
-"""
-_PROCESSES_MAX: Final = 256
-"""The maximum number of worker processes tracked per instance.
-
-Without a limit, entries would accumulate as a server replaces its workers.
-"""
+_PROCESSES_MAX: Final = 256  # Per instance. Entries accumulate as a server replaces its workers.
 
 
 class _Sums:
@@ -96,17 +62,11 @@ class _Sums:
         self.completed = 0.0
         self.failed = 0.0
         self.open_s = 0.0
-        self.open_requests = 0.0
-        """The open requests of all processes, as of the latest round."""
-        self.round = 0
-        """The round in which the latest report arrived."""
+        self.open_requests = 0.0  # Of all processes, as of the latest round.
+        self.round = 0  # The round in which the latest report arrived.
         self.registered_weight = 1.0
+        # The round and the open requests of the latest report, by process id.
         self.by_process: dict[int, tuple[int, float]] = {}
-        """A map from each process id to the process's latest report.
-
-        Each value contains the number of the weight update in which the report arrived, and the
-        reported count of open requests.
-        """
 
     def failure_rate(self) -> float:
         if not self.failed:

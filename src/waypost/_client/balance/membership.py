@@ -17,16 +17,13 @@ from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost.model import InstanceId, Record, is_pickable, is_resolvable
 
-POOL_SIZE_MIN: Final = 100
-"""The smallest pool that postpones changes. A smaller one is cheap enough to rebuild each time."""
+POOL_SIZE_MIN: Final = 100  # A smaller pool postpones no changes, because it is cheap to rebuild.
+
+# A pool needs this many instances of one kind for each change that it postpones. A zone that loses
+# an eighth of its instances still keeps all of its calls.
 _INSTANCES_PER_CHANGE: Final = 8
-"""How many instances of one kind a pool needs for each change that it postpones.
 
-A zone that loses an eighth of its instances still keeps all of its calls.
-"""
-
-_Kind = tuple[str, str, bool]
-"""An instance's site, its version, and whether it is in the consumer's zone."""
+_Kind = tuple[str, str, bool]  # The site, the version, and whether the zone is the consumer's.
 
 _Known = Mapping[InstanceId, TrackedEndpoint]
 
@@ -44,7 +41,6 @@ class PostponementBudget:
         self._own_zone = own_zone
         self._changes_left: dict[_Kind, int] = {}
         self.is_enabled = False
-        """Whether the pool may postpone any change."""
 
     def disable(self) -> None:
         self._changes_left = {}

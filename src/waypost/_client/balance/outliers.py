@@ -19,78 +19,60 @@ import msgspec
 
 from waypost._client.balance._averages import fmean, median, median_low
 
+# Ordered from the strongest evidence against an instance to the weakest.
 Failure = Literal["unsent", "timeout", "error"]
-"""The kinds of failure, from the strongest evidence against an instance to the weakest."""
 
+# The duration of a first ejection, close to Envoy's default of 30 s. It doubles with each repeat.
 EJECTED_NS: Final = 20_000_000_000
-"""The duration of an instance's first ejection, which is close to Envoy's default of 30 s.
+EJECTED_NS_MAX: Final = 300_000_000_000  # Envoy's default.
 
-The duration doubles each time that the instance is ejected again.
-"""
-EJECTED_NS_MAX: Final = 300_000_000_000
-"""The longest ejection, which matches Envoy's default of 300 s."""
+# The ejection backoff is reset after this time without an ejection. It is longer than slow start,
+# so the instance must first prove that it can handle its full share of calls.
 _FORGIVEN_NS: Final = 30_000_000_000
-"""How long an instance must go without another ejection before its ejection backoff is reset.
 
-The time is longer than the slow start period, so the instance must first prove that it can handle
-its full share of calls.
-"""
+# The weight of a call in the moving failure rate. It is small, so that a few isolated failures
+# cannot cause an ejection.
 _STEP: Final = 1 / 32
-"""The weight of each call in the moving average of the failure rate.
 
-The weight is small so that a few isolated failures cannot cause an ejection.
-"""
+# The weight of a call in the lasting failure rate, which remembers a path that always fails even if
+# only one call in a hundred uses the path.
 _LASTING_STEP: Final = 1 / 256
-"""The weight of each call in the lasting failure rate.
 
-This rate remembers a path that always fails even if only one call in a hundred uses the path.
-"""
+# The minimum for an ejection. Two bad requests often reach the same instance before any other
+# instance has received one.
 _STRIKES: Final = 3
-"""The minimum number of strikes for an ejection.
 
-Two bad requests often reach the same instance before any other instance has received one.
-"""
-_STRIKE_UNSENT: Final = 1.5
-"""The strikes for a failure before sending. The request cannot be at fault, so two are enough."""
+_STRIKE_UNSENT: Final = 1.5  # The request cannot be at fault, so two such failures are enough.
+# For a call that overlaps the previous failure, because one glitch may have caused both.
 _STRIKE_OVERLAPPING: Final = 0.5
-"""The strikes for a call that overlaps the previous failure, as one glitch may have caused both."""
+
+# An instance is ejected if its consecutive failures are less probable than this, given the failure
+# rate of the others. The test runs after every failure, so the value must be small to avoid false
+# positives.
 UNLIKELY: Final = 1e-6
-"""The significance level for ejecting an instance after consecutive failures.
 
-The pool computes the probability of the failure streak from the failure rate of the other
-instances. If the probability is below this value, the instance is ejected. The test runs after
-every failure, so the value must be small to avoid false positives.
-"""
+# The lowest failure rate for an ejection, so that occasional errors cause none.
 FAILING: Final = 0.2
-"""The minimum failure rate at which an instance can be ejected for failing too often.
+_ASSUMED_ERROR_RATE: Final = FAILING  # For other instances, before any call to them is recorded.
 
-The threshold prevents occasional errors from causing an ejection.
-"""
-_ASSUMED_ERROR_RATE: Final = FAILING
-"""The error rate that is assumed for other instances before any call to them has been recorded."""
+# An outlier's failure rate or latency exceeds the median by this factor, which is well beyond the
+# normal variation between instances.
 _TIMES_WORSE: Final = 5
-"""The factor by which an outlier's failure rate or latency must exceed the median.
 
-A factor of five is well beyond the normal variation between instances.
-"""
+# An outlier's latency also exceeds the median by this much, or jitter in a very fast service would
+# cause ejections.
 _SLOWER_NS: Final = 50_000_000
-"""The minimum amount by which an outlier's latency must exceed the median.
 
-The minimum prevents jitter in a very fast service from causing ejections.
-"""
+# An outlier is slower by this many of its own standard deviations, on a log scale. If response
+# times vary widely, as the lengths of streams do, a few long calls are not evidence of a slow
+# instance. Higher values delay the ejections in benchmarks/balancing.
 _OWN_SPREADS: Final = 2.0
-"""By how many of its own standard deviations an outlier must be slower, on a log scale.
 
-If response times vary widely, as the lengths of streams do, a few long calls are not evidence of a
-slow instance. Higher values delay the ejections in ``benchmarks/balancing``.
-"""
-_USUAL_SPREADS: Final = 1.5
-"""By how many of the other instances' standard deviations an outlier must also be slower."""
+_USUAL_SPREADS: Final = 1.5  # It is also slower by this many standard deviations of the others.
+
+# A latency sample averages this many responses, so that one slow response does not look slow
+# overall.
 RESPONSES_JUDGED: Final = 8
-"""The number of responses that are averaged into one latency sample.
-
-Averaging keeps a single slow response from making the instance appear slow.
-"""
 
 
 def kind_of_sent_failure(elapsed_ns: int, timeout_ns: float) -> Failure:

@@ -15,40 +15,33 @@ import msgspec
 from waypost._client.balance._averages import fmean
 from waypost._client.balance.outliers import UNLIKELY
 
+# The weight of a call in the moving rejection rate. Overload comes and goes quickly, so the average
+# covers only the last few calls.
 _STEP: Final = 1 / 8
-"""The weight of each call in the moving average of the rejection rate.
 
-Overload comes and goes quickly, so the average covers only the last few calls.
-"""
+# The increase in the rejection rate that halves an instance's share. It is just above `_STEP`, so a
+# single rejection has no effect.
 _HALVING_RATE: Final = 0.13
-"""The increase in the rejection rate that halves an instance's share.
 
-The value is just above ``_STEP``, so a single rejection has no effect.
-"""
-_HALVINGS_MAX: Final = 6
-"""How often a share can be halved. The remaining 1/64 reveals when the instance has recovered."""
+_HALVINGS_MAX: Final = 6  # The remaining 1/64 of a share reveals when the instance has recovered.
+
+# An accepted call lowers the rejection rate to at most this. Otherwise, an instance with a tiny
+# share would take hundreds of calls to recover.
 _RECOVERING_RATE: Final = 0.5
-"""The highest rejection rate that an instance keeps when it accepts a call.
 
-Without this limit, an instance with a tiny share would take hundreds of calls to recover.
-"""
+# After n consecutive rejections, a share stays reduced for n + 1 times this long. The reduction
+# expires so that a consumer that makes few calls can notice a recovery.
 _HOLD_NS: Final = 500_000_000
-"""After n consecutive rejections, a share stays reduced for n + 1 times this long.
 
-The reduction expires so that a consumer that makes few calls can notice a recovery.
-"""
-_HOLD_NS_MAX: Final = 20_000_000_000
-"""The longest time for which a share stays reduced. It equals the duration of a first ejection."""
+_HOLD_NS_MAX: Final = 20_000_000_000  # Equals the duration of a first ejection.
+
+# The consecutive rejections from which an instance may be considered broken. `outliers` requires
+# the same number of consecutive failures for an ejection.
 _BROKEN_REJECTIONS: Final = 3
-"""The number of consecutive rejections from which an instance may be considered broken.
 
-``outliers`` requires the same number of consecutive failures for an ejection.
-"""
+# A broken instance must also have rejected every call for this long. One that is only busy, or that
+# has a rate limit per second, accepts some calls in this time.
 _BROKEN_NS: Final = 2_000_000_000
-"""How long an instance must also have rejected every call to be considered broken.
-
-An instance that is only busy, or that has a rate limit per second, accepts some calls in this time.
-"""
 
 
 class Overload(msgspec.Struct, gc=False, eq=False):

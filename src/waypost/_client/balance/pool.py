@@ -38,42 +38,34 @@ from waypost._client.balance.shares import LONG_AGO, NEVER, SLOW_START_NS
 from waypost.errors import NoInstance
 from waypost.model import InstanceId, Record, ServiceName, is_pickable
 
+# Load weights expire without an update from the registry, or they could skew traffic indefinitely.
 WEIGHTS_LAST_NS = 30_000_000_000
-"""How long load weights stay valid without an update from the registry.
+FAST_CALL_S = 0.03  # A shorter call counts as fast.
 
-The expiry prevents outdated weights from skewing traffic indefinitely.
-"""
-FAST_CALL_S = 0.03
-"""The duration below which a call counts as fast."""
+# After a fast success, callers skip recording an instance's further fast successes for this long.
+# They would barely change the latency estimates, and skipping them reduces the overhead per call.
 _RECORDING_PAUSE_S = 0.03
-"""How long after a fast success the callers do not record further fast successes of the instance.
 
-Such calls would barely change the latency estimates, and skipping them reduces the overhead per
-call.
-"""
+# From this error rate, every call is recorded, so that successes lower the rate again.
 _NEGLIGIBLE_ERROR_RATE = 0.001
-"""The error rate from which every call is recorded, so that successes lower the rate again."""
+
+# The minimum load weight after an instance with a higher weight has rejected a call. The weights
+# keep calls away from slow instances, but a slow response is better than a rejection. The value was
+# tuned with benchmarks/balancing.
 _WEIGHT_FLOOR = 0.3
-"""The minimum load weight after an instance with a higher weight has rejected a call.
 
-The weights keep calls away from slow instances, but a slow response is better than a rejection. The
-value was tuned with ``benchmarks/balancing``.
-"""
-_WEIGHT_FLOOR_NS = 5_000_000_000
-"""How long ``_WEIGHT_FLOOR`` applies. One consumer among many sees only occasional rejections."""
+_WEIGHT_FLOOR_NS = 5_000_000_000  # One consumer among many sees only occasional rejections.
+
+# The minimum time between two updates of the shares for overload, per instance in the pool. An
+# update takes about a microsecond per instance, so a flood of rejections costs little CPU time.
 _UPDATE_PAUSE_NS = 100_000
-"""The minimum time between two updates of the shares for overload, per instance in the pool.
 
-An update takes about a microsecond per instance, so a flood of rejections costs little CPU time.
-"""
+# `safer_than` steers this many calls away from an instance, per consecutive failure. An idempotent
+# call almost always tests the instance before the count runs out. Unlike a period of time, a count
+# protects a quiet consumer for long, and barely shifts the load of a busy one.
 _CALLS_TO_AVOID_PER_FAILURE = 8
-"""The number of calls that ``safer_than`` steers away from an instance, per consecutive failure.
 
-An idempotent call almost always tests the instance before the count runs out. Unlike a period of
-time, a count protects a quiet consumer for long, and barely shifts the load of a busy one.
-"""
 _CALLS_TO_AVOID_MAX = 32
-"""The upper limit for that number of calls, however often the instance has failed."""
 
 
 class ServicePool:
@@ -114,8 +106,7 @@ class ServicePool:
         self._random = random
         self.service = service
         self.policy: PolicyName | PolicyFunction = policy
-        self._allows_panic = panic
-        """Whether to use critical instances anyway if more than half of all are critical."""
+        self._allows_panic = panic  # Use critical instances if more than half of all are critical.
 
         self._routing = Routing(policy, zone, random)
         self._latency = Latency(clock)
@@ -128,8 +119,7 @@ class ServicePool:
         self._shares_updated_ns = 0
         self._shares_due_ns = NEVER
         self._weights_expire_ns = NEVER
-        self._weight_floor_until_ns = LONG_AGO
-        """The time until which ``weigh`` raises lower load weights to ``_WEIGHT_FLOOR``."""
+        self._weight_floor_until_ns = LONG_AGO  # Until then, `weigh` applies `_WEIGHT_FLOOR`.
 
         self._known: dict[InstanceId, TrackedEndpoint] = {}
         self.endpoints: tuple[TrackedEndpoint, ...] = ()
@@ -141,10 +131,9 @@ class ServicePool:
         self.pick_now = self._refuse
         self.emptied_ns = LONG_AGO
 
-        self._why_none = why_none(service, ())
-        """The message of the error that a pick raises while the pool is empty."""
+        self._why_none = why_none(service, ())  # The error message of a pick from an empty pool.
+        # Returns whether an outage of the registry may hide instances. Only errors use it.
         self.may_be_outdated: Callable[[], bool] = lambda: False
-        """Returns whether an outage of the registry may hide instances. Only errors use it."""
 
     @property
     def has_been_emptied(self) -> bool:

@@ -28,83 +28,63 @@ import msgspec
 from waypost._client.balance.outcome import RATE_LIMITS
 from waypost.model import InstanceId
 
-FailureKind = Literal["refused", "unsent", "reset", "status", "attempt_timeout", "timeout"]
-"""How an attempt has failed.
-
-- ``refused``: No program listens at the instance's address.
-- ``unsent``: No application has seen the request for another reason, such as a connect timeout.
-- ``reset``: The connection broke.
-- ``status``: The instance responded with a retryable status.
-- ``attempt_timeout``: The response did not start within ``attempt_timeout``.
-- ``timeout``: The caller's own timeout or the deadline expired.
-"""
+FailureKind = Literal[
+    "refused",  # No program listens at the instance's address.
+    "unsent",  # No application has seen the request for another reason, such as a connect timeout.
+    "reset",  # The connection broke.
+    "status",  # The instance responded with a retryable status.
+    "attempt_timeout",  # The response did not start within `attempt_timeout`.
+    "timeout",  # The caller's own timeout or the deadline expired.
+]
 UNSENT_KINDS: Final = ("refused", "unsent")
 
-UNREACHED_MAX: Final = 10
-"""The most instances that a call fails to reach. These attempts add no load to the service."""
-RECENT_S: Final = 10.0
-"""How long the loss of the last instance may still be a restart, instead of an outage."""
-POLL_S: Final = 0.1
-"""How often a waiting call looks for an instance. The time is short compared with a restart."""
+UNREACHED_MAX: Final = 10  # Instances that one call fails to reach. These attempts add no load.
+RECENT_S: Final = 10.0  # How long the loss of the last instance may be a restart, not an outage.
+POLL_S: Final = 0.1  # How often a waiting call looks for an instance. A restart takes much longer.
+# The shortest attempt or wait. Client libraries reject a timeout of 0, or do not block at all.
 SHORTEST_S: Final = 0.001
-"""The shortest attempt or wait. Client libraries reject a timeout of 0, or do not block at all."""
-_PUSHBACK_S_MAX: Final = 10.0
-"""The longest pushback for a call without a timeout. An error is better than a long pause."""
+_PUSHBACK_S_MAX: Final = 10.0  # For a call without a timeout. An error is better than a long pause.
+# Status 500, which an unhandled exception causes, and the gRPC codes that correspond to it.
 _INTERNAL_ERRORS: Final = frozenset(("500", "DATA_LOSS", "INTERNAL", "UNKNOWN"))
-"""Status 500, which an unhandled exception causes, and the gRPC codes that correspond to it."""
-_INTERNAL_ERRORS_PER_VERSION: Final = 2
-"""The number of internal errors after which a call gives up on a version.
 
-The first may come from a broken instance. After the second, the request is probably at fault, and
-each service in a chain of calls would multiply any further attempts.
-"""
+# A call then gives up on the version. The first error may come from a broken instance. After the
+# second, the request is probably at fault, and each service in a chain of calls would multiply any
+# further attempts.
+_INTERNAL_ERRORS_PER_VERSION: Final = 2
 
 
 class Failure(msgspec.Struct, frozen=True):
     kind: FailureKind
     instance_id: InstanceId
     version: str = ""
-    status: str = ""
-    """The status of the response, such as "503" or "INTERNAL", or "" if there was none."""
-    retry_at_s: float | None = None
-    """The time from which the server invites a retry. It is infinite to forbid a retry."""
+    status: str = ""  # Such as "503" or "INTERNAL", or "" if there was no response.
+    retry_at_s: float | None = None  # When the server invites a retry. Infinity forbids one.
 
 
 class CallState(msgspec.Struct, kw_only=True):
     """The limits and the history of one call."""
 
     is_idempotent: bool
-    has_key: bool
-    """Whether the call has an affinity key, which should stay on one instance."""
+    has_key: bool  # An affinity key, which should stay on one instance.
     max_attempts: int
-    is_max_attempts_explicit: bool = False
-    """Whether the user has set ``max_attempts``, which then also applies to internal errors."""
+    is_max_attempts_explicit: bool = False  # If so, `max_attempts` also applies to internal errors.
+    # How long the call may wait for the next instance (rule 4). With 0, it never waits.
     wait_s: float
-    """How long the call may wait for the next instance (rule 4). With 0, it never waits."""
-    ends_at_s: float = inf
-    """The time at which the caller's timeout or the deadline expires."""
+    ends_at_s: float = inf  # When the caller's timeout or the deadline expires.
     failures: list[Failure] = []
     has_waited_for_registry: bool = False
-    waited_s: float = 0.0
-    """How long the call has waited for the next instance."""
+    waited_s: float = 0.0  # The part of `wait_s` that is used up.
 
 
 class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a service, as one call sees it."""
 
-    instance_ids: Collection[InstanceId]
-    """The instances that can get calls."""
-    has_untried: bool
-    """Whether any of these instances is one that the call has not tried yet, and may try."""
-    has_budget: bool
-    """Whether the retry budget allows a retry of the latest attempt."""
-    emptied_at_s: float
-    """The time at which the service last lost its only instance."""
+    instance_ids: Collection[InstanceId]  # The instances that can get calls.
+    has_untried: bool  # Whether the call may try one of them that it has not tried yet.
+    has_budget: bool  # Whether the retry budget allows a retry of the latest attempt.
+    emptied_at_s: float  # When the service last lost its only instance.
+    # The process's first wait for an instance since its latest success, or infinity if it had none.
     first_wait_at_s: float
-    """The time at which the process first waited for an instance after its latest success.
-
-    It is infinite if no call has waited since then.
-    """
 
 
 class Return(msgspec.Struct, frozen=True):

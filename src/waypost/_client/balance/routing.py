@@ -30,24 +30,18 @@ from waypost._client.balance.policy import PolicyFunction, Rng
 from waypost._client.balance.policy_names import create_policy
 from waypost.model import Record, is_resolvable
 
-_TURN: Final = 1 << 32
-"""The number of points on the circle that the shares divide."""
-_GOLDEN_STEP: Final = 0x9E3779B9
-"""``_TURN`` divided by the golden ratio."""
+_TURN: Final = 1 << 32  # The number of points on the circle that the shares divide.
+_GOLDEN_STEP: Final = 0x9E3779B9  # `_TURN` divided by the golden ratio.
 
+# After this many failed attempts, a call prefers the other versions. One failure is usually the
+# instance's fault, and leaving the version then would send all retries to a small canary. With the
+# default of three attempts, the last one still escapes a broken version.
 _ATTEMPTS_PER_VERSION: Final = 2
-"""The number of failed attempts after which a call prefers the other versions.
 
-One failure is usually the instance's fault, and leaving the version then would send all retries to
-a small canary. With the default of three attempts, the last one still escapes a broken version.
-"""
-
+# After this many seconds with failures of the canary, the pool may eject that version. A rollout
+# needs at most four report intervals and about 20 failures for its verdict. If the rule has not
+# changed by then, the registry cannot write, or it ignores or lacks this consumer's reports.
 FAILING_SECONDS_MAX: Final = 20
-"""The number of seconds with failures of the canary after which the pool may eject that version.
-
-A rollout needs at most four report intervals and about 20 failures for its verdict. If the rule has
-not changed by then, the registry cannot write, or it ignores or lacks this consumer's reports.
-"""
 
 
 def golden_sequence(random: Rng) -> Iterator[int]:
@@ -78,8 +72,8 @@ class Split:
         self.shares = shares
         self._points = points
         self._versions = sorted(shares)
+        # The point at which each version's part of the circle ends. The last one has the rest.
         self._ends = list(accumulate(shares[version] * _TURN for version in self._versions[:-1]))
-        """The point at which each version's part of the circle ends. The last one has the rest."""
 
     def next_version(self) -> str:
         """Return the version for the first attempt of a call without a key."""
@@ -135,8 +129,8 @@ class Versions:
         """Compute the shares. At least one of the groups must have a share in the rule."""
         self._groups = groups
         self.trusts_rollout = trusts_rollout
+        # The versions that have lost their share because all of their instances are ejected.
         self.ejected = [] if trusts_rollout else _ejected_versions(rule, groups, now_ns)
-        """The versions that have lost their share because all of their instances are ejected."""
 
         remaining = {
             version: group for version, group in groups.items() if version not in self.ejected
@@ -178,11 +172,9 @@ class RolloutTrust:
     def __init__(self) -> None:
         self._rule: RoutingRule | None = None
         self._canary: str | None = None
-        self._can_report = True
-        """Whether the rollout learns the outcomes of this pool's calls."""
+        self._can_report = True  # Whether the rollout learns the outcomes of this pool's calls.
         self._failing_seconds_left = 0
-        self._next_second_ns = 0
-        """The time from which a failure of the canary uses up another second."""
+        self._next_second_ns = 0  # From then on, a failure of the canary uses up another second.
 
     @property
     def is_trusted(self) -> bool:
@@ -300,24 +292,21 @@ class Routing:
 
         self._rule: RoutingRule | None = None
         self.rollout = RolloutTrust()
+        # The sequence from which a split draws versions. Each new split continues it.
         self._points: Iterator[int] | None = None
-        """The sequence from which a split draws versions. Each new split continues it."""
 
+        # All instances of the best tier. Picks use this group only if no version has a share.
         self._common = self._new_group()
-        """All instances of the best tier. Picks use this group only if no version has a share."""
+        # The instances of each eligible version, if there is a rule.
         self.groups: dict[str, Group] = {}
-        """The instances of each eligible version, if there is a rule."""
-        self._next_groups: dict[str, Group] = self.groups
-        """The groups that ``replace`` has prepared for the next ``publish``."""
-        self.versions: Versions | None = None
-        """Chooses each call's version. It is None if no eligible version has a share."""
-        self._lower_tiers: list[list[Group]] = []
-        """The tiers that a retry may use after the best one."""
+        self._next_groups: dict[str, Group] = self.groups  # Prepared by `replace` for `publish`.
+        self.versions: Versions | None = None  # None if no eligible version has a share.
+        self._lower_tiers: list[list[Group]] = []  # A retry may use these after the best tier.
 
+        # The instances that the attempts of a call can reach.
         self.serving: tuple[TrackedEndpoint, ...] = ()
-        """The instances that the attempts of a call can reach."""
+        # The instances that the policies pick from for a first attempt.
         self._preferred: tuple[TrackedEndpoint, ...] = ()
-        """The instances that the policies pick from for a first attempt."""
 
     def _new_group(self) -> Group:
         return Group(create_policy(self._policy, self._random), self._random)

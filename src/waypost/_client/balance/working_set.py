@@ -30,50 +30,41 @@ from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.latency import USUAL_STEP
 from waypost._client.balance.policy import Rng
 
+# The average number of members for each call in flight. Random sets overlap unevenly, which is
+# harmless if one consumer is a small part of an instance's load. The value was tuned with
+# benchmarks/balancing.
 _SIZE_PER_CALL: Final = 32
-"""The number of members for each call in flight, on average.
 
-Random sets overlap unevenly, which is harmless if one consumer is a small part of an instance's
-load. The value was tuned with ``benchmarks/balancing``.
-"""
+# The size limit is `IDLE_MEMBERS_MAX + 2 * calls_in_flight`. Each member needs an open connection,
+# and clients limit the number of their connection pools.
 IDLE_MEMBERS_MAX: Final = 96
-"""The fixed part of the size limit, which is ``IDLE_MEMBERS_MAX + 2 * calls_in_flight``.
 
-Each member needs an open connection, and clients limit the number of their connection pools.
-"""
+# How long an idle connection is assumed to stay usable. uvicorn and Node.js close it after 5 s.
 _KEEP_ALIVE_NS: Final = 4_000_000_000
-"""How long an idle connection is assumed to stay usable. uvicorn and Node.js close it after 5 s."""
+
+# How long a member should be idle on average if new connections are expensive. The gaps between
+# calls vary, but with this average, a gap almost never exceeds `_KEEP_ALIVE_NS`.
 _REUSE_NS: Final = 600_000_000
-"""How long a member should be idle on average if new connections are expensive.
 
-The gaps between calls vary. With this average, a gap almost never exceeds ``_KEEP_ALIVE_NS``.
-"""
+# A call that takes this many times as long as usual counts as delayed by its handshake. Over a slow
+# link, TCP's handshake doubles the time. Chance makes about one call in five this slow.
 _DELAY_FACTOR: Final = 1.5
-"""How many times as long as usual a call must take to count as delayed by its handshake.
 
-Over a slow link, TCP's handshake doubles the time. Chance makes about one call in five this slow.
-"""
-
-SIZE_MIN: Final = 3
-"""The smallest working set. If one member is slow, two remain to share the calls."""
-_OVERFLOW_MAX: Final = IDLE_MEMBERS_MAX
-"""The most instances of a bucket that may stand in for its busy members."""
+SIZE_MIN: Final = 3  # If one member is slow, two remain to share the calls.
+_OVERFLOW_MAX: Final = IDLE_MEMBERS_MAX  # Per bucket, the instances that stand in for busy members.
+# The calls between two resizes, over which their rate is measured. Fewer would be mostly noise.
 _RESIZE_CALLS: Final = 16
-"""The calls between two resizes, over which their rate is measured. Fewer would be mostly noise."""
-_ROTATION_CALLS: Final = 96
-"""The fewest calls between two rotations, so that 1% of the calls open a connection."""
+_ROTATION_CALLS: Final = 96  # The fewest calls between rotations, so that 1% open a connection.
+# The shortest time between rotations, which limits the unused connections that they leave.
 _ROTATION_NS: Final = 1_000_000_000
-"""The shortest time between two rotations, which limits the unused connections that they leave."""
+# How long an instance counts as new. An operator who adds one watches it for about this long.
 _NEW_NS: Final = 60_000_000_000
-"""How long an instance counts as new. An operator who adds one watches it for about this long."""
+
+# A member with at most this load weight is overloaded, and another instance joins the set. The
+# value is low because the load weight of a healthy instance also fluctuates.
 _OVERLOADED_WEIGHT: Final = 0.1
-"""The load weight at or below which a member is overloaded, and another instance joins the set.
 
-The value is low because the load weight of a healthy instance also fluctuates.
-"""
-
-_BucketKey = tuple[float, bool]
-"""An instance's effective weight, which is ``share * weight``, and whether the instance is new."""
+_BucketKey = tuple[float, bool]  # The effective weight (`share * weight`), and whether it is new.
 
 
 class Handshakes:
@@ -84,10 +75,10 @@ class Handshakes:
     """
 
     def __init__(self) -> None:
+        # The average for calls that reused a connection, or 0 if none has.
         self._reusing_call_ns = 0.0
-        """The average duration of a call that reused a connection, or 0 before the first one."""
+        # Of the calls that had to connect, those that took much longer.
         self._delayed_fraction = 0.0
-        """Of the calls that had to connect, the fraction that took much longer."""
 
     @property
     def are_slow(self) -> bool:
@@ -140,13 +131,10 @@ def blend(average: float, value: float) -> float:
 class Selection(NamedTuple):
     """The current members of a working set."""
 
-    weights: dict[TrackedEndpoint, float]
-    """The relative amount of calls for each member."""
+    weights: dict[TrackedEndpoint, float]  # The relative amount of calls for each member.
+    # For each member, the instances outside the set that may take a call while it is busy. A call
+    # to a busy member needs a new connection anyway.
     overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]]
-    """For each member, the instances outside the set that may take a call while it is busy.
-
-    A call to a busy member needs a new connection anyway, so the policy may pick one of these.
-    """
 
 
 class WorkingSet:
@@ -159,22 +147,18 @@ class WorkingSet:
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._order: list[TrackedEndpoint] = []
+        # Each is ordered like `_order`.
         self._buckets: dict[_BucketKey, list[TrackedEndpoint]] = {}
-        """The instances of each bucket, in the same order as in ``_order``."""
-        self._new_until_ns: dict[TrackedEndpoint, int] = {}
-        """The instances that count as new, and the time until which they do."""
+        self._new_until_ns: dict[TrackedEndpoint, int] = {}  # Has only the instances that are new.
 
         self._is_formed = False
-        self._size = inf
-        """The number of members that the set should have. Infinity includes all instances."""
+        self._size = inf  # The number of members that the set should have. Infinity includes all.
         self._resized_ns = 0
-        self.calls = 0
-        """The number of calls since the last resize. The policy counts them."""
+        self.calls = 0  # Since the last resize. The policy counts them.
         self._rotated_ns = 0
         self._calls_since_rotation = 0
 
-        self._interval_ns = 0.0
-        """The average time from one call to the next."""
+        self._interval_ns = 0.0  # The average time from one call to the next.
         self._handshakes = Handshakes()
 
     def replace(self, endpoints: Sequence[TrackedEndpoint]) -> None:

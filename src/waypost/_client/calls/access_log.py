@@ -29,21 +29,16 @@ from waypost._client.settings.variables import ACCESS_LOG_VARIABLE, is_on
 from waypost.model import Instance
 
 _safe_logger = SafeLogger("waypost.access")
+
+# The standard logger. `BalancedCall` logs a call if this logger's own level is INFO or lower. It
+# ignores an inherited level, because many programs set the root logger to INFO.
 logger: Final = _safe_logger.logger
-"""The standard logger. A call is logged if this logger's own level is INFO or lower.
 
-``BalancedCall`` tests that. It ignores an inherited level, because many programs set the root
-logger to INFO.
-"""
-stderr_format = ""
-"""The form of the lines on stderr, "text" or "json", or "" if only the logger gets them."""
+stderr_format = ""  # "text" or "json", or "" if only the logger gets the lines.
 
-QUEUED_MAX: Final = 10_000
-"""The number of lines that wait for a slow reader, which take about 10 MB."""
-_PATH_CHARS_MAX: Final = 500
-"""The maximum length of a path. It keeps a line short enough for one atomic write."""
-_EXIT_S: Final = 1.0
-"""How long the end of the process waits for the remaining lines."""
+QUEUED_MAX: Final = 10_000  # Lines that wait for a slow reader. They take about 10 MB.
+_PATH_CHARS_MAX: Final = 500  # Keeps a line short enough for one atomic write.
+_EXIT_S: Final = 1.0  # How long the end of the process waits for the remaining lines.
 _STDERR: Final = 2
 
 
@@ -67,8 +62,7 @@ class LoggedCall(msgspec.Struct, gc=False):
     status: str
     duration_ms: float
     attempts: list[LoggedAttempt]
-    error: str = ""
-    """The reason why the proxy has responded by itself, instead of an instance."""
+    error: str = ""  # Why the proxy has responded by itself, instead of an instance.
 
     def __str__(self) -> str:
         attempts = ",".join(map(str, self.attempts))
@@ -79,8 +73,8 @@ class LoggedCall(msgspec.Struct, gc=False):
         )
 
 
+# "failed" means that the caller was admitted, but the program could not be reached.
 ConnectionResult = Literal["admitted", "refused", "failed"]
-"""A connection has ``failed`` if its caller was admitted, but the program could not be reached."""
 
 
 class LoggedConnection(msgspec.Struct, gc=False):
@@ -133,10 +127,11 @@ class AccessEntry:
         self._time_s = time()
         self._began_s = monotonic()
         self._attempts: list[LoggedAttempt] = []
+        # How many of the call and its open body have yet to end. 0 queues the line.
         self._holders = 1
-        """How many of the call and its open body have yet to end. At 0, the line is queued."""
+        # If set, the status ignores attempts that failed to connect.
         self._prefers_response = False
-        """Whether the line's status ignores the attempts that failed to connect."""
+
         self.success = "OK"
 
     def begin(self, instance: Instance) -> None:
@@ -209,8 +204,7 @@ class _Writer:
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[Callable[[], object]] = SimpleQueue()
-        self._pid = 0
-        """The process in which the thread was started, or 0 before the first start."""
+        self._pid = 0  # The process in which the thread was started, or 0 before the first start.
         self._dropped = 0
 
     def start(self) -> None:

@@ -28,8 +28,8 @@ from waypost._client.calls.request import (
 from waypost._client.calls.settings import EffectiveSettings
 from waypost._client.consumer.service import caller_key
 
+# A library may report a timeout after this part of it, because some timers fire slightly early.
 TIMER_ACCURACY: Final = 0.95
-"""The part of a timeout after which a library may report it. Some timers fire slightly early."""
 
 
 def is_refused_certificate(error: BaseException) -> bool:
@@ -52,27 +52,21 @@ def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: i
 
 class CallAdapter[R](ABC):
     method: str
-    settings: EffectiveSettings
-    """The call's settings. ``BalancedCall`` assigns this attribute and ``method``."""
+    settings: EffectiveSettings  # `BalancedCall` assigns this attribute and `method`.
 
     # The defaults for the attributes that a subclass may override
 
+    # The response's attribute with the HTTP status. Without one, every response is a success.
     status_field = ""
-    """The response's attribute with the HTTP status. Without one, every response is a success."""
-    needs_tls = False
-    """Whether the caller requires TLS, even from instances that do not declare it."""
+    needs_tls = False  # The caller requires TLS, even from instances that do not declare it.
     is_grpc = False
-    is_timed = True
-    """Whether the duration of an attempt is a latency, which is not true of a gRPC stream."""
+    is_timed = True  # The duration of an attempt is a latency, which is not true of a gRPC stream.
+    # The caller's own timeout for one read, which can be shorter than that of the call.
     read_timeout_s: float | None = None
-    """The caller's own timeout for one read, which can be shorter than that of the call."""
-    key: AffinityKey | None = None
-    """The affinity key. Calls with the same key go to the same instance."""
+    key: AffinityKey | None = None  # Calls with the same key go to the same instance.
+    # The web page that the next attempt loads a file for, or None for an ordinary call. Only the
+    # proxy sets this, so that a rollout can count failed page loads instead of requests.
     page_part: PagePart | None = None
-    """The web page that the next attempt loads a file for, or None for an ordinary call.
-
-    Only the proxy sets this, so that a rollout can count failed page loads instead of requests.
-    """
 
     # The request
 

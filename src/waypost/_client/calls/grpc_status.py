@@ -6,8 +6,10 @@ from typing import Final
 
 from waypost._client.balance.outcome import Outcome, outcome_of_grpc_code
 
+# The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback").
 PUSHBACK: Final = "grpc-retry-pushback-ms"
-"""The trailer with which a server delays or forbids a retry (gRFC A6, "Pushback")."""
+
+# Details of the errors with which gRPC itself rejects a message, whichever instance is called.
 _MESSAGE_ERRORS: Final = (
     "message larger than max",
     "message exceeds maximum size",  # Java
@@ -15,7 +17,6 @@ _MESSAGE_ERRORS: Final = (
     "Exception serializing request",
     "Invalid metadata",
 )
-"""Details of the errors with which gRPC itself rejects a message, whichever instance is called."""
 
 
 def outcome_of_grpc_status(code: str, details: str, pushback: object) -> Outcome:

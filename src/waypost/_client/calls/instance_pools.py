@@ -39,33 +39,25 @@ from waypost._client.calls.mutual_tls import secured
 from waypost._client.consumer.service import LiveService
 from waypost.model import Instance
 
+# Each client may keep this fraction of `limit / clients`, even if the others use up the limit. With
+# 512 connections and 8 clients, for example, each may keep 16. The fraction is small because an
+# idle client never closes connections, so the guarantee can push the process over its limit.
 _GUARANTEED_FRACTION: Final = 0.25
-"""Each client may keep this fraction of ``limit / clients``, even if the others use up the limit.
 
-With a limit of 512 connections and 8 clients, for example, each may keep 16. An idle client never
-closes connections, so the guarantee can push the process over its limit. It is therefore small.
-"""
-
+# The minimum time between scans for unused pools, which run on the request path.
 SWEEP_S: Final = 1.0
-"""The minimum time between scans for unused connection pools.
 
-Scans run on the request path, so the interval keeps them from slowing down every call.
-"""
+# How long an unused pool stays open. A consumer calls only a working set of a large service, and
+# replaces up to one of its instances per second. Each replacement leaves an unused pool behind.
 UNUSED_S: Final = 20.0
-"""How long an unused pool stays open.
 
-A consumer calls only a subset of a large service, its working set, and replaces up to one instance
-of that subset per second. Each replacement leaves an unused pool behind.
-"""
-POOLS_MIN: Final = 4
-"""The number of pools that a service keeps despite all limits, so that rare calls find one."""
+POOLS_MIN: Final = 4  # A service keeps these despite all limits, so that rare calls find a pool.
+
+# A service keeps at most `POOLS_BASE + 2 * calls in flight` pools. That is more than a working set,
+# so the pools of its instances stay open.
 POOLS_BASE: Final = 128
-"""The base of the limit on a service's pools, which is ``POOLS_BASE + 2 * calls in flight``.
 
-That limit is larger than a working set, so the pools of its instances stay open.
-"""
-_CONNECTIONS_MAX: Final = 10
-"""The most connections that a pool is assumed to keep, which is the default of requests."""
+_CONNECTIONS_MAX: Final = 10  # The most that a pool is assumed to keep, as in requests by default.
 
 
 def connections_max() -> int:
@@ -96,11 +88,10 @@ class ConnectionBudget:
 
 
 _process_budget: Final = ConnectionBudget()
-_Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
-"""What a call connects to: the endpoint, name, port, needs_tls and server_name passed to ``of``.
 
-It is a plain tuple because every request builds one, and it is only used as a key.
-"""
+# The endpoint, name, port, needs_tls and server_name passed to `of`. It is a plain tuple because
+# every request builds one, and it is only used as a key.
+_Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
 
 
 class _Entry[P]:
@@ -112,8 +103,7 @@ class _Entry[P]:
         self.target = target
         self.destination = destination
         self.used_s = monotonic()
-        self.connections = 1
-        """An estimate of the pool's size, from the most calls that its instance had at once."""
+        self.connections = 1  # Estimated from the most calls that its instance had at once.
 
 
 class _ServicePools[P]:
@@ -167,12 +157,12 @@ class InstancePools[P]:
         self._make = make
         self._is_busy = is_busy
         self._groups: dict[LiveService, _ServicePools[P]] = {}
+        # A cache with which most calls find their pool without taking the lock.
         self._shortcuts: dict[_Target, _Shortcut[P]] = {}
-        """A cache with which most calls find their pool without taking the lock."""
+
         self._lock = threading.Lock()
         self._next_sweep_s = 0.0
-        self._has_grown = False
-        """Whether a pool was added since the limits were last applied."""
+        self._has_grown = False  # A pool was added since the limits were last applied.
         # A client that is garbage collected must no longer count toward the process's limit.
         weakref.finalize(self, _process_budget.remove, id(self))
 

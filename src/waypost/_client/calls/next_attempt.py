@@ -50,12 +50,11 @@ class NextAttempt:
         self.state = state
         self._key = key
 
+        # The instances that were tried since the latest wait, and their ports at that time.
         self._tried_ports: dict[TrackedEndpoint, int] = {}
-        """The instances that were tried since the latest wait, and their ports at that time."""
+        # The latest attempt, or None if that attempt has not reached its instance.
         self._sent_attempt: StartedCall | None = None
-        """The latest attempt, or None if that attempt has not reached its instance."""
-        self._has_retried_status = False
-        """Whether the call has already made a retry after a status such as 503."""
+        self._has_retried_status = False  # Such as 503.
         self._wait_began_s: float | None = None
 
     def add(self, started: StartedCall, failure: Failure) -> None:

@@ -27,21 +27,19 @@ from waypost._client.calls.report import AttemptReport
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall, status_of_error
 
+# The shortest silence that counts as a stalled body when the caller stops waiting. The OpenAI SDK
+# cancels its last read after 0.1 seconds, although the response is complete by then.
 _STALLED_NS: Final = 250_000_000
-"""The shortest silence that counts as a stalled body when the caller stops waiting.
 
-The OpenAI SDK cancels its last read after 0.1 seconds, although the response is complete by then.
-"""
+# An outcome, or the reason why there is none: the caller gave up, or its deadline passed.
 _Ending = Outcome | Literal["abandoned", "expired"]
-"""An outcome, or the reason why there is none: the caller gave up, or its deadline passed."""
 
 _CLOSE = 8
 _PING = 9
 _NO_CODE: Final = 1005
-_SUCCESS: Final = ""
-"""The status of an attempt in which nothing went wrong."""
+_SUCCESS: Final = ""  # The status of an attempt in which nothing went wrong.
+# The lengths that announce a longer length field, and the size of that field.
 _LENGTH_BYTES: Final = {126: 2, 127: 8}
-"""The lengths that announce a longer length field, and the size of that field."""
 
 _HEADER_BYTES: Final = 2
 _MASK_BYTES: Final = 4
@@ -117,20 +115,21 @@ class OpenBody:
         self._status = status
         self._report = report
         self._is_already_recorded = outcome is None
+        # It is ignored for an attempt that is already recorded.
         self._normal_ending: _Ending = outcome or "abandoned"
-        """The ending if the body ends normally. It is ignored for an already recorded attempt."""
+
         self._request = request
         self._entry = entry
 
         if entry is not None:
             entry.hold()
 
+        # Until the attempt ends. `pop` is atomic, so only one thread ends it.
         self._open = [started]
-        """The attempt until it ends. ``pop`` is atomic, so only one thread can end it."""
+
         self._began_ns = started.began_ns
         self._headers_ns = monotonic_ns() - started.began_ns
-        self._waited_ns = self._headers_ns
-        """The time spent waiting for the instance, without the caller's pauses between reads."""
+        self._waited_ns = self._headers_ns  # Excludes the caller's pauses between reads.
         if outcome == "success":  # Let the traffic report count a long stream before it ends.
             started.service.traffic.open_stream(started, self._headers_ns)
 
@@ -296,8 +295,7 @@ class Frames:
         self.close_code: int | None = None
         self.has_unanswered_ping = False
         self._head = b""
-        self._bytes_to_skip = 0
-        """The number of bytes of the current payload that have yet to arrive."""
+        self._bytes_to_skip = 0  # The rest of the current payload.
 
     def feed(self, data: bytes) -> None:
         """Read the next bytes, up to the first close frame."""

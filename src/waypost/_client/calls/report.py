@@ -21,8 +21,8 @@ from waypost._client.consumer.service import LiveService, StartedCall
 
 log = SafeLogger("waypost.integrations")
 
+# The reason why a call was not retried, if the retry rules have not given another one.
 ENDED_BY_CALLER: Final = "the caller ended the call"
-"""The reason why a call was not retried, if the retry rules have not given another one."""
 
 
 class AttemptReport(msgspec.Struct):
@@ -71,10 +71,10 @@ class CallReport(msgspec.Struct):
         return "\n".join([*lines, f"  settings: {', '.join(settings)}"])
 
 
+# They receive the report of every call in this process.
 observers: Final[list[Callable[[CallReport], None]]] = []
-"""Callbacks that receive the report of every call in this process."""
+# The reports of each `explain` block that the current thread or task is inside.
 collected: Final[ContextVar[tuple[list[CallReport], ...]]] = ContextVar("explain", default=())
-"""The list of reports of each ``explain`` block that the current thread or task is inside."""
 
 
 @contextmanager

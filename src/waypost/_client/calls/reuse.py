@@ -27,28 +27,24 @@ from typing import Final
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.calls import any_loop
 
-_MARGIN_S: Final = 0.25
-"""The time that is allowed for a round trip."""
+_MARGIN_S: Final = 0.25  # Allows for a round trip.
+
+# How long after a response a connection is safe from the server's keep-alive timeout. gunicorn's 2
+# seconds are the shortest common timeout.
 FRESH_S: Final = 2 - _MARGIN_S
-"""How long after a response a connection is safe from the server's keep-alive timeout.
 
-gunicorn's 2 seconds are the shortest common timeout.
-"""
+# How long a connection must stay open after a stream to show that reuse is safe. llama.cpp closes
+# it within about a millisecond, and the rest allows for a busy machine. A server that passes is not
+# watched again, so only its first streams are delayed. The time must be well below the 0.1 seconds
+# after which the OpenAI SDK stops waiting for the end of a stream, or no watch would finish.
 WATCH_S: Final = 0.05
-"""How long a connection must stay open after a stream to show that reuse is safe.
 
-llama.cpp closes it within about a millisecond, and the rest allows for a busy machine. A server
-that passes is not watched again, so only its first streams are delayed. The time must be well below
-the 0.1 seconds after which the OpenAI SDK stops waiting for the end of a stream, or else no watch
-would finish.
-"""
-_POLL_S: Final = 0.005
-"""The interval at which a watched connection is checked. It is small compared to ``WATCH_S``."""
+_POLL_S: Final = 0.005  # For a watched connection. It is small compared to `WATCH_S`.
+
+# How long to close the connections of an instance before it is watched again. The verdict expires
+# because an idle timeout or a restart also closes a connection.
 _DISTRUST_S: Final = 60.0
-"""How long to close the connections of an instance before it is watched again.
 
-The verdict expires because an idle timeout or a restart also closes a connection.
-"""
 _EVENT_STREAMS: Final = ("text/event-stream", "application/x-ndjson", "application/jsonl")
 
 

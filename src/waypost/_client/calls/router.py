@@ -52,35 +52,32 @@ lazy from waypost._client.blocking import BlockingRegistry, current_core
 lazy from waypost._client.registry import Registry
 
 SUFFIX: Final = ".waypost"
+
+# A suffix that makes `find` use the rest of a host as a service name, without parsing it. The gRPC
+# channels append it to a name that is known to be a service. No URL's host has a slash.
 LITERAL: Final = "/"
-"""A suffix that makes ``find`` use the rest of a host as a service name, without parsing it.
 
-The gRPC channels append it to a name that is known to be a service. No URL's host has a slash.
-"""
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "ws": 80, "wss": 443}
+# A single label other than "localhost" or a number, or any name under ".consul".
 _SHORT_NAME: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}|.+\.consul")
-"""Matches a single label other than "localhost" or a number, and any name under ".consul"."""
+
+# Hosts that may end in a site name, such as `orders.b` or `add.rpc.west`. Suffixes of two or three
+# letters are excluded, because they may be top-level domains. Otherwise, with a site named `eu`, a
+# service named `europa` could hijack the calls to `europa.eu`.
 _MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
-"""Matches hosts that may end in a site name, such as ``orders.b`` or ``add.rpc.west``.
 
-Suffixes of two or three letters are excluded, because they may be top-level domains. Otherwise,
-with a site named ``eu``, a service named ``europa`` could hijack the calls to ``europa.eu``.
-"""
+# How long the first call waits for the names of the registry's linked sites. The wait is short
+# because the call may be for an external host that does not need the registry.
 _SITE_NAMES_WAIT_S: Final = 2.0
-"""How long the first call waits for the registry to send the names of its linked sites.
 
-The wait is short because the call may be for an external host that does not need the registry.
-"""
+# The caches of ordinary hosts and of settings are cleared at these sizes, to bound memory use.
 _ORDINARY_MAX: Final = 1_024
-"""The number of cached ordinary hosts at which the cache is cleared, to bound memory use."""
-
 _SETTINGS_MAX: Final = 256
-"""The number of different settings at which their cache is cleared, to bound memory use."""
 
+# The part of a lookup that waits for the registry or DNS. `find_async` runs it in a thread.
 _BlockingLookup = Callable[[], Route | None]
-"""The part of a lookup that waits for the registry or DNS. ``find_async`` runs it in a thread."""
+# A service's route, None for an ordinary host, or the blocking lookup that decides which it is.
 _Lookup = Route | _BlockingLookup | None
-"""A service's route, None for an ordinary host, or the blocking lookup that decides which it is."""
 
 
 def host_header(host: str, port: int | None, scheme: str) -> str:
@@ -135,13 +132,15 @@ class CallRouter:
         The policy is in both, because it is a call setting that the pool applies.
         """
         self._services = None if services is None else {name.lower() for name in services}
+        # By "host" or "host:port", for services that have had at least one instance.
         self.routes: dict[str, Route] = {}
-        """The routes by "host" or "host:port", for services that have had at least one instance."""
+        # For each "host:port" that is not a service, the time at which to check again.
         self._ordinary_until_s: dict[str, float] = {}
-        """For each "host:port" that is not a service, the time at which to check again."""
+
         self._overrides = overrides
+        # The combined settings for each set of settings that a service has declared.
         self._settings: dict[CallSettings, EffectiveSettings] = {}
-        """The combined settings for each set of settings that a service has declared."""
+
         self._registry = registry
         self._pool_options = pool_options
         _shared.add(self)

@@ -41,10 +41,10 @@ from waypost.model import ServiceName
 
 log = SafeLogger("waypost.client")
 
+# The time between requests, which limits how long a caller trusts a root that was dropped.
 _REQUEST_S: Final = 3_600
-"""The time between requests, which limits how long a caller trusts a root that was dropped."""
+# How often to retry, and to read the wall clock. Timers stop while a machine sleeps.
 _LOOK_S: Final = 5.0
-"""How often to retry, and to read the wall clock. Timers stop while a machine sleeps."""
 
 
 class CredentialCache:
@@ -146,15 +146,13 @@ class CertificateKeeper:
         self._timeout_s = timeout_s
         self._service = service
         self.current = self._read()
-        self._warning = ""
-        """The latest logged warning, which is not repeated until a request has succeeded."""
+        self._warning = ""  # The latest one, which is not logged again until a request succeeds.
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
         self._wake = asyncio.Event()
         self.on_change: list[Callable[[], None]] = []
         self.spares = Spares()
-        self._requested_at = -inf
-        """The Unix time of the latest request. Minus infinity makes the next request due."""
+        self._requested_at = -inf  # Unix time. Minus infinity makes the next request due.
         if self.current is not None:
             self.is_settled.set()
         self._task = start_task("certificate", self._run)

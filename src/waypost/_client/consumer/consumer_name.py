@@ -7,8 +7,8 @@ from typing import Final
 
 from waypost.model import qualified
 
+# The services that the server integrations have registered in this process.
 served: Final[list[str]] = []
-"""The names of the services that the server integrations have registered in this process."""
 
 
 def own_name(namespace: str) -> str:

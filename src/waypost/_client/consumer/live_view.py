@@ -26,11 +26,9 @@ from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, is_resolvable
 
+# How often an unchanged view is rewritten to the disk cache, so that it does not appear stale
+# there.
 RESAVE_S: Final = 60.0
-"""How often an unchanged view is rewritten to the disk cache.
-
-Rewriting updates the entry's timestamp, so that current data does not appear stale.
-"""
 
 
 class StagedRouting:
@@ -44,12 +42,10 @@ class StagedRouting:
     def __init__(
         self, rule: RoutingRule | None = None, calls: CallSettings = NO_CALL_SETTINGS
     ) -> None:
-        self.rule = rule
-        """The routing rule, in a view of one service."""
-        self.calls = calls
-        """The call settings, in a view of one service."""
+        self.rule = rule  # In a view of one service.
+        self.calls = calls  # In a view of one service.
+        # In a view of all services. None removes a rule.
         self.rule_changes: dict[ServiceName, RoutingRule | None] = {}
-        """The rules that have changed, in a view of all services. None removes a rule."""
 
     def remove_omitted(self, rules: dict[ServiceName, RoutingRule]) -> None:
         """Stage the removal of those ``rules`` that the node has not sent again."""
@@ -88,14 +84,13 @@ class LiveView:
         self.view = View()
         self.rule: RoutingRule | None = None
         self.calls = NO_CALL_SETTINGS
-        self._rules: dict[ServiceName, RoutingRule] = {}
-        """The rule of each service, in a view of all services."""
-        self.is_static = False
-        """Whether the instances are static, and so need no watch."""
+        self._rules: dict[ServiceName, RoutingRule] = {}  # In a view of all services.
+        self.is_static = False  # Static instances need no watch.
+        # The revision of the cache entry that the view was loaded from, or 0 after a snapshot.
         self.cached_revision: Revision = 0
-        """The revision of the cache entry that the view was loaded from, or 0 after a snapshot."""
+        # When the view was last current, as of the latest connect, disconnect or load.
         self.checkpoint_ms = 0
-        """When the view was last current, as of the latest connect, disconnect or load."""
+
         self._has_unsaved_changes = True
         self._saved_at = 0.0
 
@@ -111,19 +106,16 @@ class LiveView:
         self.is_stopped = False
 
         # The state of the watch, which ``ViewWatch`` maintains
-        self.watch_id = 0
-        """The id of the watch on the current connection, or 0 if the watch is not active."""
+        self.watch_id = 0  # On the current connection, or 0 if the watch is not active.
+        # The registry's rejection of the watch, until a retry succeeds.
         self.error: WaypostError | None = None
-        """The error with which the registry rejected the watch, until a retry succeeds."""
+        # The node's rejection of the watch because it lacks a remote site.
         self.missing_sites: MissingSites | None = None
-        """The error with which the node rejected the watch because it lacks a remote site."""
+        # The web console wants a report on the next balancing decision.
         self.is_choice_wanted = False
-        """Whether the web console has requested a report on the next load-balancing decision."""
+        # The service is only one possible meaning of a host name, and was not chosen. The client
+        # does not call such a service, so the watch does not list it as a consumer.
         self.is_guess = False
-        """Whether the service is only one possible meaning of a host name, and was not chosen.
-
-        The client does not call such a service, so the watch does not list it as a consumer.
-        """
 
         # Callbacks that ``ViewWatch`` sets
         self.on_refreshed: Callable[[], None] = lambda: None

@@ -21,11 +21,9 @@ from waypost.model import Revision, ServiceName
 
 log = SafeLogger("waypost.client")
 
+# The delay before asking for the status of a node that has told its clients to leave. It is half of
+# the longest interval between two status requests.
 _POLL_AFTER_LEAVE_REQUEST_S: Final = POLL.cap_ms / 1000 / 2
-"""The delay before asking for the status of a node that has told its clients to leave.
-
-It is half of the longest interval between two status requests.
-"""
 
 
 class _Entry(msgspec.Struct, eq=False):
@@ -34,16 +32,14 @@ class _Entry(msgspec.Struct, eq=False):
     key: str
     live_view: LiveView
     watch: ViewWatch
-    short_name: str
-    """The name as the program wrote it if the full name may still change, or else ""."""
+    short_name: str  # The name as the program wrote it if the full name may still change, or "".
 
 
 class _SeenRevision(NamedTuple):
     """The highest revision that the client had seen when it connected to a node."""
 
     revision: Revision
-    connected_at: float
-    """The event loop time of the connection."""
+    connected_at: float  # Event loop time.
 
 
 class LiveViews:
@@ -59,20 +55,17 @@ class LiveViews:
     def __init__(self, channel: Channel, cache: ServiceCache, namespace: DefaultNamespace) -> None:
         self.namespace = namespace
         self.context = ViewContext(channel, cache, namespace)
+        # Counts the open streams and tunnels to each draining instance of a view.
         self.connections_to_drained: Callable[[LiveView], dict[str, int]] = lambda _: {}
-        """Counts the open streams and tunnels to each draining instance of a view."""
 
         self._entries: dict[str, _Entry] = {}
+        # By their id on the current connection. Each `ViewWatch` adds and removes itself. This
+        # class uses the ids to dispatch frames, and clears them when the connection changes.
         self._active: dict[int, ViewWatch] = {}
-        """The active watches by their id on the current connection.
-
-        Each ``ViewWatch`` adds and removes itself. This class uses the ids to dispatch frames, and
-        clears them when the connection changes.
-        """
 
         self._loop = asyncio.get_running_loop()
+        # The revision that the node must reach, or else the registry has lost writes.
         self._seen_before: _SeenRevision | None = None
-        """The revision that the node must reach, or else the registry has lost writes."""
 
     @property
     def is_watching(self) -> bool:

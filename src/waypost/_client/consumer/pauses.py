@@ -31,54 +31,44 @@ from waypost._client.consumer.live_views import LiveViews
 from waypost._client.link.channel import Channel
 from waypost.errors import Unavailable, WaypostError
 
+# How long the old connection, and then the first new one, may stay silent after a pause. If the
+# pause outlasted the node's deadline, the node has closed the old connection, but a NAT gateway may
+# have dropped that packet. The time exceeds most round trips, and fits three times into the second
+# for which a call waits after a pause.
 DEAD_AFTER_S: Final = 0.3
-"""How long the old connection, and then the first new one, may stay silent after a pause.
-
-If the pause outlasted the node's deadline, the node has closed the old connection, but a NAT
-gateway may have dropped that packet. The time exceeds most round trips, and fits three times into
-the second for which a call waits after a pause.
-"""
 
 # Detecting pauses
 
+# After this idle time, the next use of a view checks for a pause. A busy process never pays for the
+# check, and a quiet one pays less than 0.5 ms per call.
 QUIET_S: Final = 1.0
-"""The idle time after which the next use of a view checks for a pause.
 
-A busy process never pays for the check, and a quiet one pays less than 0.5 ms per call.
-"""
+# The longest sleep of the client loop. The node pings an idle client more often, so this timer
+# causes no wakeups while connected.
 WAKEUP_INTERVAL_S: Final = 3.5
-"""The longest time for which the client loop sleeps.
 
-The node pings an idle client more often, so this timer causes no wakeups while connected.
-"""
+# This time without a wakeup counts as a pause. It allows for a late timer, and is shorter than the
+# 5 seconds for which a drain waits by default.
 PAUSE_S: Final = WAKEUP_INTERVAL_S + 1
-"""The time without a wakeup that counts as a pause.
 
-It allows for a late timer, and is shorter than the 5 seconds for which a drain waits by default.
-"""
+# All incoming data shows that the loop is running, but restarting the wakeup timer each time would
+# be slow. This minimum interval is well below the second that `PAUSE_S` allows for a late timer.
 _TIMER_RESTART_INTERVAL_S: Final = 0.25
-"""The shortest time between two restarts of the wakeup timer.
-
-All incoming data shows that the loop is running, but restarting the timer each time would be slow.
-The value is well below the second that ``PAUSE_S`` allows for a late timer.
-"""
 
 # Waiting after a pause
 
+# How long calls wait after a pause. It allows for a new TLS connection.
 REGISTRY_WAIT_S: Final = 1.0
-"""How long calls wait for the registry after a pause. It allows for a new TLS connection."""
+
+# How long calls wait instead if the registry did not respond after the previous pause. A serverless
+# function is paused before every request, so an outage must not cost it the full wait. The time
+# still allows for a new connection within a data center.
 OUTAGE_WAIT_S: Final = 0.2
-"""How long calls wait instead if the registry did not respond after the previous pause.
 
-A serverless function is paused before every request, so an outage must not cost it the full wait.
-The time still allows for a new connection within a data center.
-"""
+# The time that a caller allows for catching up, beyond the wait for the registry. It covers the
+# write to the disk cache, and a busy client loop. After it, the caller assumes that the loop is
+# blocked, for example by a log handler whose lock the caller holds.
 _STUCK_S: Final = 1.0
-"""The extra time that a caller allows for catching up, beyond the wait for the registry.
-
-It covers the write to the disk cache, and a busy client loop. After it, the caller assumes that the
-loop is blocked, for example by a log handler whose lock the caller holds.
-"""
 
 
 class PauseDetector:
@@ -108,19 +98,16 @@ class PauseDetector:
         self.on_pause: Callable[[], None] = lambda: None
         self._is_closed = False
 
-        self._ran_at = time()
-        """The Unix time at which the client loop was last seen running."""
+        self._ran_at = time()  # The Unix time at which the client loop was last seen running.
         self.used_at = self._ran_at
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
+        # The loop time until which all calls wait for the round trip after the latest pause.
         self._calls_wait_until = -inf
-        """The loop time until which all calls wait for the round trip after the latest pause."""
 
-        self._trip: asyncio.Task[None] | None = None
-        """The latest round trip, which may have ended."""
+        self._trip: asyncio.Task[None] | None = None  # The latest round trip, which may have ended.
         self._trip_began_at = -inf
         self._has_trip_succeeded = True
-        self._registry_seems_down = False
-        """Whether the round trip before the latest one did not reach the registry."""
+        self._registry_seems_down = False  # The round trip before the latest one did not reach it.
 
     def close(self) -> None:
         self._is_closed = True
@@ -296,8 +283,7 @@ class Freshness:
         self._pauses = pauses
         self._client_loop = client_loop
         self._is_pool_filled = is_pool_filled
-        self._has_caught_up_once = False
-        """Whether ``catch_up`` has run since the pool was first filled."""
+        self._has_caught_up_once = False  # Since the pool was first filled.
 
     def must_catch_up(self) -> bool:
         """Return True if ``catch_up`` must precede the next pick. Otherwise, record the use.

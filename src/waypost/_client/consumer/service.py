@@ -43,24 +43,18 @@ lazy from waypost._client.consumer.spares import Spares
 
 log = SafeLogger("waypost.client")
 
+# How long a client keeps watching a service that it does not use. Watching the service again costs
+# one round trip, which is negligible once in five minutes.
 IDLE_S: Final = 300.0
-"""How long a client keeps watching a service that it does not use.
 
-Watching the service again costs one round trip, which is negligible once in five minutes.
-"""
-EMPTY_IDLE_S: Final = 30.0
-"""How long a client keeps watching an unused service that has no instances.
-
-The time is shorter than ``IDLE_S``, because an empty view is of no use during an outage.
-"""
+EMPTY_IDLE_S: Final = 30.0  # For a service without instances, whose view is of no use in an outage.
+# Distinguishes the processes of different containers, which often have the same pid.
 _CALLER_SEED: Final = os.urandom(16).hex()
-"""Distinguishes the processes of different containers, which often have the same pid."""
 
 
 class Reachable(NamedTuple):
     records: Sequence[Record]
-    why_fewer: str
-    """The reason why other records were omitted, or "" if none was."""
+    why_fewer: str  # Why other records were omitted, or "" if none was.
 
 
 class ServiceTls:
@@ -73,8 +67,8 @@ class ServiceTls:
         self._open_keeper = open_keeper
         self._on_change = on_change
         self._keeper: CertificateKeeper | None = None
+        # The latest one, if any instance has needed one.
         self.certificate: Certificate | None = None
-        """The latest certificate, if any instance has needed one."""
 
     @property
     def is_pending(self) -> bool:
@@ -182,8 +176,9 @@ class LiveService:
 
         # The pool
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
+        # The application's choice, or None to use the policy of the service.
         self._own_policy: PolicyName | PolicyFunction | None = policy
-        """The policy that the application has chosen, or None to use that of the service."""
+
         self._default_policy: PolicyName = default_policy
         self.pool = ServicePool(
             default_policy,
@@ -193,27 +188,23 @@ class LiveService:
             zone=near,
             panic=panic,
         )
+        # Those that match the query, as of the latest refresh.
         self.records: tuple[Record, ...] = ()
-        """The records that match the query, as of the latest refresh."""
+
         self._called = _Called((), None, ())
-        self._may_postpone = True
-        """Whether the pool may take small changes without a refresh. See ``_postpone``."""
+        self._may_postpone = True  # Whether small changes may skip a refresh. See `_postpone`.
 
         # The life cycle
-        self.is_ready = False
-        """Whether the pool has been filled from a loaded view."""
-        self.is_closed = False
-        """Whether the client has been closed. If so, the view no longer receives updates."""
+        self.is_ready = False  # The pool has been filled from a loaded view.
+        self.is_closed = False  # The client has been closed, so the view receives no updates.
 
         # The release of an unused service
-        self.is_released = False
-        """Whether the client has stopped updating this object because it was not used."""
+        self.is_released = False  # The client has stopped updating this object, as it was unused.
+        # The objects, such as an application's handles, that prevent the release.
         self.holders: WeakSet[object] = WeakSet()
-        """The objects, such as an application's handles, that prevent the release."""
+        # Excludes outages. Callers that are not in `holders` reset it at each use.
         self.idle_s = 0.0
-        """The time since the last use, excluding outages. Callers not in ``holders`` reset it."""
-        self.in_flight = 0
-        """The number of open attempts, including those at instances that have been removed."""
+        self.in_flight = 0  # Open attempts, including those at instances that have been removed.
 
         self._subscribe()
 
@@ -577,8 +568,7 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     service: LiveService
     endpoint: TrackedEndpoint
     began_ns: int
-    instance: Instance
-    """The instance as it was registered when the attempt began."""
+    instance: Instance  # As it was registered when the attempt began.
     long_poll_until_s: float = 0.0
     page_part: PagePart | None = None
 

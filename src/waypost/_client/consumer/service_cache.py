@@ -47,54 +47,31 @@ from waypost.model import (
 
 log = SafeLogger("waypost.client")
 
-FORMAT: Final = 5
-"""The version of the file format. It is part of the file name, so other formats are never read."""
-WRITE_AFTER_S: Final = 1.0
-"""How long to wait after a change before writing the cache to disk.
-
-The delay combines a burst of changes into a single write.
-"""
+FORMAT: Final = 5  # It is part of the file name, so other versions of the format are never read.
+WRITE_AFTER_S: Final = 1.0  # The delay combines a burst of changes into a single write.
+# The highest rate of rewriting a file, so that a change costs the same in a service of any size.
 RECORDS_PER_S: Final = 500
-"""The rate at which a service's file is rewritten at most, so that a change costs the same in a
-service of any size."""
+
+# How long the first use of a service waits for its file. Writing takes about a millisecond, and the
+# limit keeps a hung file system from blocking calls.
 FLUSH_S: Final = 0.25
-"""How long the first use of a service waits for its file.
 
-Writing takes about a millisecond. The limit keeps a hung file system from blocking calls.
-"""
+# The number of services whose first entry is written immediately. A process that uses more services
+# is rarely short-lived, and should not wait for each of them.
 FLUSHED_MAX: Final = 64
-"""The number of services whose first entry is written immediately.
 
-A process that uses more services is rarely short-lived, and should not wait for each of them.
-"""
-FILES_MAX: Final = 512
-"""The maximum number of cache files.
+FILES_MAX: Final = 512  # Bounds disk usage, and the time to find and delete the oldest files.
+FILE_BYTES_MAX: Final = 16 << 20  # Reads are synchronous, and must not block the loop for long.
+REMEMBERED_MAX: Final = 1024  # Services in memory. A client may resolve ever more different names.
 
-The limit bounds disk usage and the time needed to find and delete the oldest files.
-"""
-FILE_BYTES_MAX: Final = 16 << 20
-"""The maximum size of a cache file.
-
-Files are read synchronously, so a larger file would block the event loop for too long.
-"""
-REMEMBERED_MAX: Final = 1024
-"""The maximum number of services cached in memory.
-
-Without a limit, a client that resolves many different names would use more and more memory.
-"""
+# Data that is this much more recent than a cache file replaces the file, whatever its revision. A
+# revision can decrease if a registry has lost writes but kept its cluster id. The margin is longer
+# than a client needs to notice that its node has no quorum.
 RESET_AFTER_MS: Final = 5_000
-"""Data that is this much more recent than a cache file replaces the file, whatever its revision.
 
-A revision can decrease if a registry has lost writes but kept its cluster id. The margin is longer
-than a client needs to notice that its node has no quorum.
-"""
+# Another process's write takes milliseconds, but a suspended process must not block this one.
 LOCK_WAIT_S: Final = 0.5
-"""How long to wait for another process that is writing to the cache directory.
-
-Writing takes milliseconds. The limit prevents a suspended process from blocking this one.
-"""
-_LOCK_RETRY_S: Final = LOCK_WAIT_S / 100
-"""The delay between attempts to get the lock, which is about as long as a write takes."""
+_LOCK_RETRY_S: Final = LOCK_WAIT_S / 100  # About as long as a write takes.
 
 _CHECKSUM_BYTES: Final = 4
 _SUFFIX: Final = ".msgpack"
@@ -102,8 +79,7 @@ _SUFFIX: Final = ".msgpack"
 
 class Recalled(NamedTuple):
     entry: CachedService
-    source: Source
-    """The place where the entry was found: "cache" for memory, or "disk"."""
+    source: Source  # "cache" for memory, or "disk".
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -133,25 +109,26 @@ class ServiceCache:
         """
         self._directory = directory
         self._registry = registry
+        # Another user could have created a temporary directory.
         self._is_temporary = directory is not None and directory == temporary_directory()
-        """Whether the directory is a temporary one, which another user could have created."""
+
         self._why_unusable = ""
         # The file of the names belongs to the registry and not to a service, so its key is empty.
-        self.names = RememberedNames(self.private_path(key="", suffix=".names"))
-        """The default namespace of each credential, for qualifying names during an outage."""
 
-        self._remembered: dict[ServiceName, CachedService] = {}
-        """The entries in memory, from the least to the most recently stored."""
+        # The default namespace of each credential, for qualifying names during an outage.
+        self.names = RememberedNames(self.private_path(key="", suffix=".names"))
+
+        self._remembered: dict[ServiceName, CachedService] = {}  # The most recently stored is last.
+        # The entries for configured instances, which take precedence over the registry's.
         self._static: dict[ServiceName, CachedService] = {}
-        """The entries for configured instances, which take precedence over the registry's."""
+        # A function that builds the entry, for each service that has changed since its write.
         self._due: dict[ServiceName, Callable[[], CachedService]] = {}
-        """A function that builds the entry, for each service that has changed since its write."""
+        # The event loop time before which a recently written service is not written again.
         self._resting_until: dict[ServiceName, float] = {}
-        """The event loop's time before which a recently written service is not written again."""
+
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
-        self._flushed: set[ServiceName] = set()
-        """The services for which ``flush_once`` has already started a write."""
+        self._flushed: set[ServiceName] = set()  # `flush_once` has started a write for these.
         self._has_warned = False
 
     def new_entry(

@@ -26,27 +26,26 @@ from waypost._base.os.forks import after_fork
 from waypost._base.protocol.access.mutual_tls import ACCEPTED, HTTP1, REUSE_S, SPARE_S, SPARES_MAX
 
 _ACCEPTED_LINE: Final = ACCEPTED + b"\n"
-RECORD_BYTES: Final = 16 << 10
-"""The maximum payload of a TLS record, and therefore of one read."""
+RECORD_BYTES: Final = 16 << 10  # The maximum payload of a TLS record, and therefore of one read.
+# The most data in a frame from `frames_of`. The copy of such a frame stays in the cache.
 _FRAME_BYTES: Final = 4 * RECORD_BYTES - HEADER.size
-"""The most data in a frame from ``frames_of``. The copy of such a frame stays in the cache."""
+# The most data in a frame from a `Use`. The proxy passes a long frame on without copying it.
 _BLOCKING_FRAME_BYTES: Final = 1 << 30
-"""The most data in a frame from a ``Use``. The proxy passes a long frame on without copying it."""
-_FIRST_BYTES: Final = RECORD_BYTES - HEADER.size
-"""The data that fits into the TLS record in which a frame begins."""
+_FIRST_BYTES: Final = RECORD_BYTES - HEADER.size  # The data that fits into a frame's first record.
+# The most data in one write. A timeout covers a whole write, however steadily the peer reads.
 _WRITE_BYTES: Final = 4 * RECORD_BYTES
-"""The most data in one write. A timeout covers a whole write, however steadily the peer reads."""
+# The interval of the checks of the spares, and the time that the peer has to end a closed use.
 _SWEEP_S: Final = 0.25
-"""The interval of the checks of the spares, and the time that the peer has to end a closed use."""
+# How long after a refusal no use is tried, which would only be refused and logged as well.
 _REFUSED_S: Final = 5.0
-"""How long after a refusal no use is tried, which would only be refused and logged as well."""
+
+# The methods that a use takes from the TLS socket. None of them can disturb the frames.
 _SOCKET_METHODS: Final = frozenset(
     (
         *("gettimeout", "getpeername", "getsockname", "getsockopt", "setsockopt"),
         *("cipher", "getpeercert", "pending", "version"),
     )
 )
-"""The methods that a use takes from the TLS socket. None of them can disturb the frames."""
 
 
 def frames_of(data: Any) -> Iterator[bytes]:
@@ -87,14 +86,10 @@ class TlsConnection:
         self.peer_address = sock.getpeername()
         certificate: Any = sock.getpeercert()
         self.expires_at = ssl.cert_time_to_seconds(certificate["notAfter"])
-        self.closed_at_s = 0.0
-        """The time at which the latest use was closed."""
-        self.is_receiving: bool = True
-        """Whether the peer has yet to end its output of the latest use."""
-        self._header: bytes = b""
-        """The start of a header whose rest has not arrived."""
-        self._missing = 0
-        """The number of bytes of the current frame that have not been read."""
+        self.closed_at_s = 0.0  # When the latest use was closed.
+        self.is_receiving: bool = True  # The peer has yet to end its output of the latest use.
+        self._header: bytes = b""  # The start of a header whose rest has not arrived.
+        self._missing = 0  # The unread bytes of the current frame.
 
     @property
     def has_unread_data(self) -> bool:
@@ -171,8 +166,7 @@ class Spares:
     def __init__(self) -> None:
         """Create the object on the client loop, which later closes the unwanted spares."""
         self._loop = asyncio.get_running_loop()
-        self._spares: dict[TlsConnection, bool] = {}
-        """An ordered set, with the newest last."""
+        self._spares: dict[TlsConnection, bool] = {}  # An ordered set, with the newest last.
         self._refused_at_s: dict[Hashable, float] = {}
         self._is_sweep_due = False
         self._is_closed = False
@@ -333,8 +327,7 @@ class Use:
         self._tls = tls
         self._spares = spares
         self._is_closing = False
-        self._files = 0
-        """The open results of ``makefile``, each of which delays ``close``, as on a socket."""
+        self._files = 0  # The open results of `makefile`, which delay `close`, as on a socket.
         # If one of these two is set at the end, the exchange was cut short, or another thread is
         # still in it. The TLS connection then closes, so that the program notices at once.
         self._is_reading = False

@@ -18,25 +18,20 @@ from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.consumer.view import Key, View, diff
 from waypost.model import Change, Record, Role, ServiceName, WatchEvent
 
+# The interval between slow refreshes is at least this many times the duration of the last one. A
+# large, constantly changing view therefore uses at most a tenth of the process's time. With 10,000
+# instances, updates are delayed by about 0.1 s.
 THROTTLE_FACTOR: Final = 10
-"""The interval between slow refreshes is at least this many times the duration of the last one.
 
-A large, constantly changing view therefore uses at most a tenth of the process's time. With 10,000
-instances, updates are delayed by about 0.1 s.
-"""
+# A single refresh can be very slow, for example if it imports a library or the process is paused.
+# This limit on the interval is well within the wait of a drain.
 THROTTLE_MAX_S: Final = 1.0
-"""The longest interval that throttling causes, which is well within the wait of a drain.
 
-The limit is needed because a single refresh can be very slow, for example if it imports a library
-or the process is paused.
-"""
-THROTTLE_FROM_S: Final = 0.001
-"""Refreshes that take longer than this are throttled. Faster ones cost too little to matter."""
+THROTTLE_FROM_S: Final = 0.001  # Faster refreshes cost too little to matter.
+
+# How long a refresh waits if all pools have postponed the changes (`ServicePool.postpone`). A new
+# instance gets its first calls this much later, which is one step of its slow start.
 POSTPONE_S: Final = 1.0
-"""How long a refresh waits if all pools have postponed the changes (``ServicePool.postpone``).
-
-A new instance gets its first calls this much later, which is one step of its slow start.
-"""
 
 
 class ViewRoles:
@@ -45,8 +40,7 @@ class ViewRoles:
     def __init__(self, view: View, rule_of: Callable[[ServiceName], RoutingRule | None]) -> None:
         self._view = view
         self._rule_of = rule_of
-        self.services = defaultdict[ServiceName, Roles](Roles)
-        """The roles of each service that has a usable instance."""
+        self.services = defaultdict[ServiceName, Roles](Roles)  # Those with a usable instance.
 
         # Load the view's current records as additions. No watch needs the resulting events.
         self.apply(diff({}, view.records, view.revision), rerouted=())
@@ -138,16 +132,14 @@ class ViewSubscribers:
 
         self.queues: WeakSet[_Queue] = WeakSet()
         self._roles: ViewRoles | None = None
-        self.changed = asyncio.Event()
-        """Wakes the tasks that wait for the view to change. It never stays set."""
+        self.changed = asyncio.Event()  # Wakes the waiting tasks, and never stays set.
 
         self.refreshes: list[Callable[[], None]] = []
+        # They try to apply one change to a pool, and return False if it needs a refresh.
         self.change_appliers: list[Callable[[Change], bool]] = []
-        """Callbacks that try to apply one change to a pool. False means that it needs a refresh."""
+        # They receive the load-balancing weights that the node sends.
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
-        """Callbacks that receive the load-balancing weights that the node sends."""
-        self.suspects_by_pool: dict[object, list[Record]] = {}
-        """The suspect instances that each pool contained after its latest refresh."""
+        self.suspects_by_pool: dict[object, list[Record]] = {}  # As of each pool's latest refresh.
 
     @property
     def is_empty(self) -> bool:
@@ -224,13 +216,13 @@ class RefreshScheduler:
         """Create an idle scheduler. ``on_done`` receives the loop time at which a refresh ended."""
         self._refresh = refresh
         self._on_done = on_done
+        # The scheduled refresh, or None in the idle state.
         self._handle: asyncio.Handle | None = None
-        """The event loop's handle of the scheduled refresh, or None in the idle state."""
+
         self.is_postponed = False
+        # The scheduled refresh must run before a pool is used. `Freshness` runs it.
         self.is_required = False
-        """Whether the scheduled refresh must run before a pool is used. ``Freshness`` runs it."""
-        self._throttled_until = 0.0
-        """The event loop time before which no urgent refresh starts."""
+        self._throttled_until = 0.0  # The event loop time before which no urgent refresh starts.
 
     @property
     def is_urgent(self) -> bool:

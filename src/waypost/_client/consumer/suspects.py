@@ -33,31 +33,29 @@ from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer.view import View
 from waypost.model import NO_PORT, Change, Instance, InstanceId, Record, Silence, is_resolvable
 
+# An instance's id, host and port. A failure says nothing about the same id at a new address.
 Target = tuple[InstanceId, str, int]
-"""An instance's id, host and port. A failure says nothing about the same id at a new address."""
 
+# A failure still counts if it came at most this long before the last contact with the provider.
 MARGIN_MS: Final = 1_000
-"""A failure still counts if it came at most this long before the last contact with the provider."""
+# How long a provider may take to be heard after an outage. It is the default lease.
 RECONNECT_S: Final = 10.0
-"""How long a provider may take to be heard after an outage. It is the default lease."""
 
+# How long the instances that the registry has lost stay in use. It is the default hold time.
 LOST_S: Final = 3_600.0
-"""How long the instances that the registry has lost stay in use. It is the default hold time."""
 
-PROBE_S: Final = 2.0
-"""The interval between connection tests. It is long enough to add little load to the instances."""
-TIMEOUT_S: Final = 2.0
-"""The timeout of a connection test. It allows TCP to retransmit one lost packet."""
+PROBE_S: Final = 2.0  # The interval between connection tests, long enough to add little load.
+TIMEOUT_S: Final = 2.0  # For a connection test. It allows TCP to retransmit one lost packet.
+# Instances that are tested at a time. It bounds the load on a large service.
 PROBED_MAX: Final = 16
-"""How many instances are tested at a time. The limit bounds the load on a large service."""
+# These say nothing about the instance.
 _LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, socket.EAI_AGAIN)
-"""The errors that say nothing about the instance."""
 
 log = SafeLogger("waypost.client")
 
 WHY_DROPPED: Final = "it has lost the registry, and this consumer could not reach it"
+# How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow.
 SKIP_S: Final = 30.0
-"""How long a suspect is avoided after timeouts. It is not dropped, because it may only be slow."""
 
 
 def target_of(record: Record) -> Target:
@@ -110,13 +108,10 @@ class _FailedConnections:
 
     def __init__(self, on_deferral_ended: Callable[[], None]) -> None:
         self._on_deferral_ended = on_deferral_ended
-        self._failed_ms: dict[Target, int] = {}
-        """The Unix time of each failure."""
-        self._deferred: set[Target] = set()
-        """The instances in ``_failed_ms`` whose failure does not count yet."""
+        self._failed_ms: dict[Target, int] = {}  # The Unix time of each failure.
+        self._deferred: set[Target] = set()  # Those in `_failed_ms` that do not count yet.
         self._deferral_timer: asyncio.TimerHandle | None = None
-        self._is_registry_up = False
-        """Whether the view follows a node that has a quorum."""
+        self._is_registry_up = False  # The view follows a node that has a quorum.
 
     def __len__(self) -> int:
         return len(self._failed_ms)
@@ -181,8 +176,7 @@ class _LostInstances:
 
     def __init__(self) -> None:
         self.records: dict[Target, Record] = {}
-        self._expires_at = 0.0
-        """The event loop time at which all records expire."""
+        self._expires_at = 0.0  # The event loop time at which all records expire.
 
     def add(self, records: Iterable[Record], heard_ms: int) -> None:
         """Keep instances as suspects, and restart the expiry period, which all records share.
@@ -261,21 +255,18 @@ class Suspects:
         self._view = view
         self._on_change = on_change
         self.lost = _LostInstances()
+        # Only for the instances that are not dropped.
         self.failures = _FailedConnections(on_deferral_ended=on_change)
-        """The failed connections to the instances that are not dropped."""
-        self._in_use: dict[Target, Record] = {}
-        """The suspects that the pools use or skip."""
+        self._in_use: dict[Target, Record] = {}  # The suspects that the pools use or skip.
+        # Each task tests the connection to one suspect, and then sleeps for `PROBE_S`.
         self._probes: dict[Target, asyncio.Task[None]] = {}
-        """Tasks that test the connection to one suspect, and then sleep for ``PROBE_S``."""
+
         self._names = HostNames(forgets_deleted=True)
 
-        self._skipped_until: dict[Target, float] = {}
-        """The event loop time until which each skipped instance is avoided."""
+        self._skipped_until: dict[Target, float] = {}  # Event loop time.
+        # An instance is used again once the registry has heard its provider after this Unix time
+        # (ms).
         self.dropped: dict[Target, int] = {}
-        """The dropped instances, each with a Unix time in milliseconds.
-
-        An instance is used again once the registry has heard its provider after that time.
-        """
 
     # Reports
 

@@ -76,21 +76,18 @@ from waypost.model import SITE_KEY, Instance, ServiceName
 
 log = SafeLogger("waypost.client")
 
+# How long `report_now` waits until the client loop has written the report to the socket. That
+# normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock. The
+# garbage collector can end an abandoned call, and so run `report_now`, at any point of any thread.
+# That thread may hold a lock that the client loop needs in order to send the report.
 SEND_S: Final = 0.1
-"""How long ``report_now`` waits until the client loop has written the report to the socket.
 
-That normally takes 0.1 ms, and does not depend on the registry. The limit prevents a deadlock. The
-garbage collector can end an abandoned call, and so run ``report_now``, at any point of any thread.
-That thread may hold a lock that the client loop needs in order to send the report.
-"""
-
+# After this many failed attempts, the first call since a pause is assumed to have ended. By
+# default, no call makes more attempts.
 FIRST_ATTEMPTS_MAX: Final = 10
-"""The number of failed attempts after which the first call since a pause is assumed to have ended.
 
-By default, no call makes more attempts.
-"""
+# These are no failure of the instance. None stands for an abandoned attempt.
 _HARMLESS_OUTCOMES: Final = frozenset(("success", "client_error", None))
-"""The outcomes that are no failure of the instance. None stands for an abandoned attempt."""
 
 
 class _Attempt(Protocol):
@@ -115,19 +112,14 @@ class TrafficReporter:
         self, channel: Channel, client_loop: ClientLoop, namespace: DefaultNamespace
     ) -> None:
         self.tally = Tally()
+        # The attempts that wait for a response, and have not been reported as overdue.
         self.unanswered: set[_Attempt] = set()
-        """The attempts that wait for a response, and have not been reported as overdue."""
-        self.is_scheduled = False
-        """Whether a report will follow, so that ``schedule`` has nothing to do."""
-        self.pause_count = 0
-        """The number of pauses that the process has had."""
-        self.kind: TrafficSource = "python"
-        """The kind of program that has counted the attempts, which each report names."""
+        self.is_scheduled = False  # A report will follow, so `schedule` has nothing to do.
+        self.pause_count = 0  # The pauses that the process has had.
+        self.kind: TrafficSource = "python"  # The kind of program that each report names.
+        # In a proxy, the kind to name for each service instead of `kind`: "proxy" if the counts are
+        # HTTP requests, and "tcp" if they are connections.
         self.proxied: dict[ServiceName, TrafficSource] = {}
-        """In a proxy, the kind to name for each service instead of ``kind``.
-
-        The value is "proxy" if the counts are HTTP requests, and "tcp" if they are connections.
-        """
 
         self._namespace = namespace
         self._channel = channel
@@ -137,10 +129,9 @@ class TrafficReporter:
         self._is_closed = False
 
         self._timer: asyncio.TimerHandle | None = None
-        self._began_s = self._loop.time()
-        """The event loop time at which the period of the next report began."""
+        self._began_s = self._loop.time()  # The start of the next report's period.
+        # The report interval that the node last asked for, or 0 before it has.
         self._interval_s = 0.0
-        """The time between reports that the node last asked for, or 0 before its first response."""
 
     def schedule(self) -> None:
         """Make sure that a report will follow. Any thread may call this method."""
@@ -277,14 +268,13 @@ class ServiceTraffic:
     def __init__(self, live_view: LiveView, reporter: TrafficReporter | None) -> None:
         self._live_view = live_view
         self._client_reporter = reporter
-        self.reporter = reporter
-        """The client's reporter, or None if reports are off for the client or for this service."""
+        self.reporter = reporter  # None if reports are off for the client or for this service.
+        # The reporter's `pause_count` when the latest first call ended, or None before that.
         self._reported_pause_count: int | None = None
-        """The reporter's ``pause_count`` when the latest first call ended, or None before that."""
-        self._first_call_attempts = 0
-        """The number of attempts that the current first call has made."""
+        self._first_call_attempts = 0  # Those of the current first call.
+        # The start and the number of resumptions of the latest rollout that had a canary.
         self._canary_run: tuple[int, int] | None = None
-        """The start and the number of resumptions of the latest rollout that had a canary."""
+
         self._canary_began_ns = -1
 
     def follow_rollout(self, rule: RoutingRule | None, clock_ns: Callable[[], int]) -> None:

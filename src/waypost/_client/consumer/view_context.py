@@ -18,12 +18,9 @@ from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.namespace import DefaultNamespace
 
+# The delays before status requests. A follower that merely lags has caught up after the first
+# delay. The cap limits the load on a node during an outage.
 POLL: Final = Backoff(base_ms=50, cap_ms=2_000)
-"""The delays before status requests.
-
-A follower that merely lags has caught up after the first delay. The cap limits the load on a node
-during an outage.
-"""
 
 
 class NodeProgress:
@@ -33,12 +30,11 @@ class NodeProgress:
         """Start from the node's welcome. ``on_change`` is called after each status response."""
         self.cluster = connection.welcome.cluster
         self.revision = connection.welcome.revision
+        # The event loop time at which the node was last known to have every committed write.
         self.current_at = float("-inf")
-        """The event loop time at which the node was last known to have every committed write."""
-        self.is_stale = False
-        """Whether the node has been without a quorum for longer than an election takes."""
+        self.is_stale = False  # The node has lacked a quorum for longer than an election takes.
+        # The Unix time at which a stale node was last current, or `UNKNOWN_TIME_MS`.
         self.as_of_ms = 0
-        """The Unix time at which a stale node was last current, or ``UNKNOWN_TIME_MS``."""
 
         self._connection = connection
         self._on_change = on_change
@@ -93,10 +89,11 @@ class ViewContext:
         self.cache = cache
         self.namespace = namespace
         self.connection: NodeConnection | None = None
+        # The latest connected node, or None if there was none.
         self.node: NodeProgress | None = None
-        """The progress of the latest connected node, or None if the client has never connected."""
+        # Whether traffic reports reach a node that has a quorum, and so can end a rollout.
         self.can_report = False
-        """Whether traffic reports reach a node that has a quorum, and so can end a rollout."""
+
         self._loop = asyncio.get_running_loop()
 
     @property

@@ -36,23 +36,15 @@ from waypost.model import Record, Revision
 
 log = SafeLogger("waypost.client")
 
-REWATCH_S: Final = 0.5
-"""The delay before retrying a watch after a temporary error.
+REWATCH_S: Final = 0.5  # The delay after a temporary error, which lets a leader election finish.
 
-The delay gives a leader election time to finish.
-"""
+# A denied watch is retried in case an admin has added the grant. The node records each denial, so
+# this delay is longer.
 DENIED_REWATCH_S: Final = 5.0
-"""The delay before retrying a denied watch, in case an admin has added the grant.
 
-The node records each denial, so the delay is longer than ``REWATCH_S``.
-"""
+# These keep a load-balancing report to the web console small.
 REPORTED_CANDIDATES_MAX: Final = 30
-"""The maximum number of candidate instances in a load-balancing report to the web console.
-
-The limit keeps the report small.
-"""
 REPORTED_WHY_CHARS_MAX: Final = 200
-"""The maximum length of a candidate's explanation, which also keeps that report small."""
 
 
 class ViewWatch:
@@ -89,19 +81,15 @@ class ViewWatch:
         self._connections_to_drained = connections_to_drained
         self._on_unused = on_unused
 
-        self._is_rejected = False
-        """Whether the registry has rejected the watch. Only a denial is retried later."""
+        self._is_rejected = False  # By the registry. Only a denial is retried later.
+        # The loop time since which the watch waits for its node to catch up, if it does.
         self._behind_since: float | None = None
-        """The loop time since which the watch waits for its node to catch up, if it does."""
 
-        self._routing = StagedRouting()
-        """The routing rules and call settings received so far. They apply with the next event."""
-        self._snapshot_records: list[Record] = []
-        """The records of a multi-frame snapshot that have been received so far."""
-        self._revision_to_confirm: Revision = 0
-        """The revision whose confirmation the node has requested, or 0 if there is none."""
+        self._routing = StagedRouting()  # Received so far. It applies with the next event.
+        self._snapshot_records: list[Record] = []  # Received so far, of a multi-frame snapshot.
+        self._revision_to_confirm: Revision = 0  # Requested by the node, or 0 if there is none.
+        # The watch on which the node last asked for a balancing decision.
         self._sampling_watch_id = 0
-        """The id of the watch on which the node last asked for a load-balancing decision."""
 
         live_view.on_refreshed = self._after_refresh
         live_view.on_guess_changed = self._restart_if_active

@@ -16,11 +16,7 @@ from waypost._client.consumer.view import Key
 from waypost.errors import Unavailable
 from waypost.model import Revision, Source, WatchEvent
 
-PENDING_MAX: Final = 4096
-"""The maximum number of unread changes that a watch buffers.
-
-The limit bounds memory use when the application reads changes too slowly.
-"""
+PENDING_MAX: Final = 4096  # Unread changes per watch. It bounds the memory use of a slow reader.
 
 
 class Watch:
@@ -113,25 +109,20 @@ class ChangeQueue:
     def __init__(self, live_view: LiveView, client_loop: ClientLoop, timeout_s: float) -> None:
         """Subscribe to a view. This must be called on ``client_loop``."""
         self._client_loop = client_loop
+        # The changes that are ready for the application. `fill` appends to this queue, and only the
+        # reading task removes items. If that task is canceled, the unread changes stay in the
+        # queue.
         self.taken: deque[WatchEvent] = deque()
-        """The changes that are ready to be delivered to the application.
 
-        ``fill`` appends to this queue, and only the reading task removes items. If that task is
-        canceled, the unread changes stay in the queue.
-        """
         self.live_view = live_view
         self._timeout_s = timeout_s
+        # The last event about each current instance that has been added to `taken`.
         self._known: dict[Key, WatchEvent] = {}
-        """The last event about each current instance that has been added to ``taken``."""
-        self._pending: deque[WatchEvent] = deque()
-        """The buffer of changes that have not been moved to ``taken`` yet."""
+        self._pending: deque[WatchEvent] = deque()  # Not yet moved to `taken`.
+        # The buffer has overflowed and dropped changes, so the next read computes the net changes
+        # by comparing `_known` with the current view.
         self._is_behind = False
-        """Whether the buffer has overflowed and changes were dropped.
-
-        If so, the next read computes the net changes by comparing ``_known`` with the current view.
-        """
-        self.is_closed = False
-        """Whether the watch is closed. Only the client loop sets this flag."""
+        self.is_closed = False  # Only the client loop sets this flag.
         self._changed = asyncio.Event()
         live_view.subscribers.queues.add(self)
         self.notify(live_view.subscribers.roles.since({}))

@@ -18,20 +18,17 @@ from typing import Any, Final, NamedTuple
 
 from waypost._base.os.concealed import conceal, reveal
 
+# `waypost run` passes "ADDRESS SECRET SERVICE" to its program in this variable. The name contains
+# SECRET, because the debug pages of web frameworks hide such variables.
 CHANNEL_VARIABLE: Final = "_WAYPOST_RUN_SECRET"
-"""The variable in which ``waypost run`` passes "ADDRESS SECRET SERVICE" to its program.
 
-The name contains SECRET, because the debug pages of web frameworks hide such variables.
-"""
-_CREDENTIALS: Final = struct.Struct("iII")
-"""The layout of ``struct ucred`` in unix(7)."""
+_CREDENTIALS: Final = struct.Struct("iII")  # `struct ucred` in unix(7).
+# The kernel accepts a connection at once, unless the registrar has been suspended for long.
 _CONNECT_S: Final = 1.0
-"""The kernel accepts a connection at once, unless the registrar has been suspended for long."""
 
 
 class ChannelAddress(NamedTuple):
-    address: str
-    """The name of a Unix socket, or the number of a port."""
+    address: str  # The name of a Unix socket, or the number of a port.
     secret: str
 
     def __repr__(self) -> str:
@@ -94,5 +91,5 @@ def _inherited() -> dict[str, ChannelAddress]:
             return {}
 
 
+# The services that an ancestor of this process registers, such as `waypost run`.
 parent_registrars: Final = _inherited()
-"""The services that an ancestor of this process registers, such as ``waypost run``."""

@@ -17,10 +17,10 @@ from typing import Final
 
 from waypost.model import Instance, Record
 
+# How long a rival must be gone, so that its ordinary restart does not hand over the id.
 HANDOVER_S: Final = 30.0
-"""How long a rival must be gone, so that its ordinary restart does not hand over the id."""
+# An occupant must outlive this many leases. The loss of its node can prolong one lease.
 _LEASES_OF_PROOF: Final = 3
-"""How many leases an occupant must outlive. The loss of its node can prolong one lease."""
 
 
 class Claim:
@@ -31,12 +31,9 @@ class Claim:
         self._on_original = on_original
         self._was_superseded = False
         self._has_rival = False
-        self._is_own_address = False
-        """Whether the latest occupant had the address at which this replica listens."""
-        self._live_since_s: float | None = None
-        """The time since which every look has found an occupant."""
-        self._gone_since_s: float | None = None
-        """The time since which no look has found one."""
+        self._is_own_address = False  # The latest occupant had the address of this replica.
+        self._live_since_s: float | None = None  # Since then, every look has found an occupant.
+        self._gone_since_s: float | None = None  # Since then, no look has found one.
 
     def may_register(
         self, record: Record | None, now_s: float, lease_s: float, address: tuple[str, int]

@@ -19,25 +19,25 @@ from waypost._client.lifecycle.messages import InFlight
 from waypost._client.lifecycle.sock_diag import ESTABLISHED, LISTEN, TcpSocket, tcp_sockets
 from waypost._client.lifecycle.sockets import Listening
 
-PAUSE_S: Final = 4.0
-"""The longest pause of a stream. It covers the usual pauses of a language model."""
-FIRST_PAUSE_S: Final = 1.5
-"""Replaces ``PAUSE_S`` after a prompt response, which is most likely complete and not a stream.
+PAUSE_S: Final = 4.0  # The longest pause of a stream. It covers a language model's usual pauses.
 
-The idle connection of such a response delays a stop for this time, so the time is short. It is
-still long enough for a stream that sends one event per second.
-"""
+# Replaces `PAUSE_S` after a prompt response, which is most likely complete and not a stream. The
+# idle connection of such a response delays a stop for this time, so the time is short. It is still
+# long enough for a stream that sends one event per second.
+FIRST_PAUSE_S: Final = 1.5
+
+# A response is prompt if its last data followed the request within this time, as most do.
 _PROMPT_MS: Final = 500
-"""A response is prompt if its last data followed the request within this time, as most do."""
 
 # The layout is from linux/tcp.h.
+
+# The fields of `tcp_info` that are the last six fields of `SocketStatistics`.
 _TCP_INFO: Final = struct.Struct(
     "=44xI"  # tcpi_last_data_sent
     "4xII"  # tcpi_last_data_recv and tcpi_last_ack_recv
     "76xI"  # tcpi_segs_out
     "12xII"  # tcpi_data_segs_in and tcpi_data_segs_out
 )
-"""The fields of ``tcp_info`` that are the last six fields of ``SocketStatistics``."""
 
 
 class SocketStatistics(NamedTuple):
@@ -46,16 +46,11 @@ class SocketStatistics(NamedTuple):
     host: str
     is_listener: bool
     inode: int
-    unread: int
-    """The bytes that the program has not read, or the connections that it has not accepted."""
-    unsent: int
-    """The bytes that are queued for the client."""
-    since_sent_ms: int
-    """The time since the program last sent data."""
-    since_received_ms: int
-    """The time since the client last sent data."""
-    since_acknowledged_ms: int
-    """The time since the client last sent an acknowledgment."""
+    unread: int  # The bytes that the program has not read, or the connections it has not accepted.
+    unsent: int  # The bytes that are queued for the client.
+    since_sent_ms: int  # Since the program last sent data.
+    since_received_ms: int  # Since the client last sent data.
+    since_acknowledged_ms: int  # Since the client last sent an acknowledgment.
     segments_sent: int
     data_segments_received: int
     data_segments_sent: int
@@ -93,8 +88,8 @@ class Connections:
     """Follows the connections of one server during its stop."""
 
     def __init__(self) -> None:
+        # When each socket, by inode, was last seen waiting. Its response began after that.
         self._waited_s: dict[int, float] = {}
-        """When each socket, by inode, was last seen waiting. Its response began after that."""
 
     def requests(
         self, listening: Listening, *, quiet_s: float = inf, pauses: bool = True

@@ -40,19 +40,15 @@ from waypost._client.lifecycle.workers import (
 )
 from waypost.errors import Unavailable
 
-_STOP_STEPS: Final = 5
-"""The number of steps in a stop that can each time out if the registry is unreachable."""
+_STOP_STEPS: Final = 5  # Each of these steps can time out if the registry is unreachable.
 
+# Workers that stop within this time of each other are assumed to be shutting down together. A
+# server signals all of its workers in quick succession.
 SIGNALS_APART_S: Final = 0.5
-"""Workers that stop within this time of each other are assumed to be shutting down together.
 
-A server signals all of its workers in quick succession, so half a second is enough.
-"""
-
-_members_lock: Final = OsLock()
-"""Protects ``_elections``, and the members of each election."""
+_members_lock: Final = OsLock()  # Protects `_elections`, and the members of each election.
+# By the name, registry, address and id of their instance.
 _elections: Final[dict[tuple[object, ...], Election]] = {}
-"""The elections of this process, by the name, registry, address and id of their instance."""
 
 
 class EmbeddedRegistrar(Events):
@@ -72,8 +68,9 @@ class EmbeddedRegistrar(Events):
         self._has_updated = Flag()
         self._has_ended = Flag()
 
+        # The instance as all workers see it. A previous registrar may have left it.
         self._shared = workers.read() or SharedInstance()
-        """The instance as all workers see it. A previous registrar may have left it."""
+
         self._has_predecessor = bool(self._shared.id)
         if self._has_predecessor:
             self._registrar.predecessor = Predecessor(self._shared.id, self._shared.incarnation)
@@ -158,13 +155,13 @@ class Election:
     def __init__(self, settings: InstanceSettings, workers: Workers) -> None:
         self._settings = settings
         self._workers = workers
+        # The observers in this process that have joined and not left.
         self._members: set[object] = set()
-        """The observers in this process that have joined and not left."""
+        # None unless this process is the registrar.
         self._registrar: EmbeddedRegistrar | None = None
-        """The lifecycle, if this process is the registrar."""
+
         self._is_retired = False
-        self._registrar_lock = OsLock()
-        """Protects the changes of ``_registrar`` and ``_is_retired``."""
+        self._registrar_lock = OsLock()  # Protects the changes of `_registrar` and `_is_retired`.
         self.has_ended = Flag()
 
     @staticmethod

@@ -18,8 +18,8 @@ from waypost._client.lifecycle.target_check import HookedService
 from waypost._client.settings.defaults import FromEnvironment
 from waypost.model import validate_service
 
+# Searching this many for hooks takes milliseconds, and covers dozens of layers.
 _OBJECTS_MAX: Final = 5_000
-"""How many objects to search for hooks. That takes milliseconds, and covers dozens of layers."""
 
 
 class Hook:
@@ -40,8 +40,9 @@ class Hook:
         self.is_in_code = is_in_code
         self.meter = LoadMeter()
         self.on_served: Callable[[], object] = lambda: None
+        # The hook's name and address until a server starts, which then gets its own.
         self._target = self.new_target()
-        """The hook's name and address until a server starts, which then gets its own."""
+
         consumer_name.served.append(self._target.service)
 
     @property

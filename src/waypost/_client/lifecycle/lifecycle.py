@@ -34,20 +34,18 @@ from waypost.errors import Invalid, WaypostError
 
 log = SafeLogger("waypost.integrations")
 
+# How long a stop waits for the registry to respond, so that an outage barely delays it.
 RESPONSE_TIMEOUT_S: Final = 1.5
-"""How long a stop waits for the registry to respond, so that an outage barely delays it."""
+# How often a stop counts the requests in flight. A longer interval would prolong a restart.
 _STOP_LOOK_S: Final = 0.05
-"""How often a stop counts the requests in flight. A longer interval would prolong a restart."""
+# The interval between progress messages, which keeps a stop to a few lines.
 _PROGRESS_S: Final = 5.0
-"""The interval between progress messages, which keeps a whole stop to a few lines."""
 
+# The interval between updates until the instance is ready. An update notices that the registry has
+# refused the instance, or that an outage has ended.
 _PENDING_LOOK_S = 0.5
-"""The interval between updates until the instance is ready.
 
-An update notices that the registry has refused the instance, or that an outage has ended.
-"""
-_READY_LOOK_S = 5.0
-"""The interval between updates of a ready instance, which only logs such events."""
+_READY_LOOK_S = 5.0  # The interval for a ready instance, whose updates only log such events.
 
 
 async def drain(server: Server, events: Events, registrar: Registrar, stop_began_s: float) -> None:
@@ -151,12 +149,12 @@ class Lifecycle:
         self._events = events
         self.registrar = Registrar(server, events)
 
-        self._ready_socket = ready_socket
-        """The socket for the readiness port, if the caller has already opened it."""
+        self._ready_socket = ready_socket  # For the readiness port, if the caller has opened it.
         self._ready_port: ReadyPort | None = None
 
+        # Held during `Registrar.update`, so that a stop can wait for it.
         self._updating = asyncio.Lock()
-        """A lock that is held during ``Registrar.update``, so that a stop can wait for it."""
+
         self._stopping = asyncio.Event()
         self._draining: asyncio.Task[None] | None = None
         self._warnings: set[str] = set()

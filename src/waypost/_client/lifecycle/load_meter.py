@@ -44,44 +44,41 @@ from waypost._client.lifecycle.messages import InFlight
 from waypost._client.settings.variables import TRAFFIC_VARIABLE, is_on
 from waypost.model import LoadReport
 
+# Traffic reports omit probes, and list the parts of web pages separately. See `PageRole`.
 RequestKind = Literal["call", "page part", "probe"]
-"""Traffic reports omit probes, and list the parts of web pages separately. See ``PageRole``."""
 
+# The usual paths, which identify the checks of curl, HAProxy, Traefik and other plain clients.
 PROBE_PATHS: Final = frozenset((
     "/health", "/health/", "/healthz", "/healthcheck", "/health/live", "/health/ready",
     "/livez", "/readyz", "/ready", "/metrics", "/metrics/",
 ))  # fmt: skip
-"""The usual paths, which identify the checks of curl, HAProxy, Traefik and other plain clients."""
+
+# The beginnings of the User-Agent headers of programs that only check or scrape.
 PROBE_AGENTS: Final = (
     "kube-probe/", "Envoy/HC", "Consul Health Check", "ELB-HealthChecker/", "GoogleHC/",
     "Prometheus/",
 )  # fmt: skip
-"""The beginnings of the ``User-Agent`` headers of programs that only check or scrape."""
+
+# The beginnings of the names of gRPC's own methods.
 PROBE_METHODS: Final = ("/grpc.health.", "/grpc.reflection.", "/grpc.channelz.")
-"""The beginnings of the names of gRPC's own methods."""
 
+# Above this latency, a server checks whether the caller is still connected. No caller gives up on a
+# faster request, and the check would be a large part of its cost.
 NOTICEABLE_NS: Final = 10_000_000
-"""The latency above which a server checks whether the caller is still connected.
 
-No caller gives up on a faster request, and the check would be a large part of its cost.
-"""
+# This many latencies are sorted into buckets together, which takes about 50 µs. Between two
+# requests, the server displaces that code from the CPU's caches, so sorting each latency at once
+# would cost several times as much.
 BATCH_SIZE: Final = 256
-"""The number of latencies that are sorted into buckets together, which takes about 50 µs.
 
-Between two requests, the server displaces that code from the CPU's caches, so sorting each latency
-at once would cost several times as much.
-"""
+# A success with a lower latency is far from `OVERDUE_S`, so it cannot count as a long poll.
 _FAST_NS: Final = 1_000_000_000
-"""A success with a lower latency is far from ``OVERDUE_S``, so it cannot count as a long poll."""
+# The failures in a load report. An impatient caller must not make the instance look faulty.
 _FAULTS: Final = FAILURES - {CANCELED}
-"""The failures in a load report. An impatient caller must not make the instance look faulty."""
 
+# How a request counts as load. It is "waiting" until its first chunk, and then "streaming" if more
+# chunks may follow. One that adds no load is "weightless" instead of both.
 _Phase = Literal["waiting", "streaming", "weightless", "ended"]
-"""How a request counts as load.
-
-A request is "waiting" until its first chunk, and then "streaming" if more chunks may follow. One
-that adds no load is "weightless" instead of both. In the end, every request is "ended".
-"""
 
 
 def kind_of(path: str, header: Callable[[str], str | None]) -> RequestKind:
@@ -121,17 +118,15 @@ class LoadMeter:
         self.failed = 0
         self.waiting = 0
         self.streams = 0
+        # The time that requests have spent "waiting" since the previous report. A request subtracts
+        # its start time when it begins, and adds the time at which it stops waiting, so one from
+        # 100 to 130 contributes -100 + 130 = 30. The value is therefore negative while requests
+        # wait, and `take` adds the current time for each of them.
         self.waited_ns = 0
-        """The time that requests have spent in the phase "waiting" since the previous report.
 
-        A request subtracts its start time when it begins, and adds the time at which it stops
-        waiting. For example, a request from 100 to 130 contributes -100 + 130 = 30. The value is
-        therefore negative while requests wait, and ``take`` adds the current time for each of them.
-        """
         self._reported_completed = 0
         self._reported_failed = 0
-        self.latencies_ns: list[int] = []
-        """The latencies of the successful calls that are not in the tally yet."""
+        self.latencies_ns: list[int] = []  # Of the successful calls that are not in the tally yet.
 
     @never_raises
     def count_successes(self) -> None:
@@ -240,8 +235,7 @@ class MeasuredRequest:
     ) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
         self._meter = meter
-        self._status = CANCELED
-        """The status to count. A request that ends without a response was canceled."""
+        self._status = CANCELED  # A request that ends without a response was canceled.
         self.has_response = False
         self.responded_ns: int | None = None
 
@@ -249,11 +243,11 @@ class MeasuredRequest:
         self._tally = None if kind == "probe" else meter.tally
         self._method = method
         self._path = path
-        self._prefix = PAGE_PART if kind == "page part" else ""
-        """The prefix of the status, which marks a page part."""
+        self._prefix = PAGE_PART if kind == "page part" else ""  # Precedes the status.
         self._latency_ns: int | None = None
+        # The key under which the tally counts the response as a running stream, if it does.
         self._stream_key: AttemptKey | None = None
-        """The key under which the tally counts the response as a running stream, if it does."""
+
         self._is_overdue = False
         self.long_poll_until_ns = 0
 

@@ -17,16 +17,15 @@ from waypost._client.lifecycle.settings import InstanceSettings
 from waypost._client.lifecycle.sockets import Listening
 from waypost.model import LoadReport
 
+# An application that is only "imported" may be served by a server that has no patch.
 Phase = Literal["imported", "starting", "serving"]
-"""An application that is only "imported" may be served by a server that has no patch."""
 
 
 class InFlight(NamedTuple):
     """A request that has not ended. The times are in seconds."""
 
     age_s: float
-    stream_s: float | None = None
-    """The time since the response began, or None if it has not begun."""
+    stream_s: float | None = None  # The time since the response began, or None if it has not begun.
 
 
 class State(msgspec.Struct, tag=True):
@@ -36,18 +35,15 @@ class State(msgspec.Struct, tag=True):
     settings: InstanceSettings
     phase: Phase
     library: str = ""
-    addresses: tuple[Listening, ...] = ()
-    """The server's addresses. While it is starting, they are those that it is configured with."""
+    addresses: tuple[Listening, ...] = ()  # While the server is starting, the configured ones.
     is_in_code: bool = False
-    why_unable: str = ""
-    """The reason why the worker cannot serve requests, or "" if it can."""
+    why_unable: str = ""  # Why the worker cannot serve requests, or "" if it can.
 
 
 class Report(msgspec.Struct, tag=True):
     """A worker's measurements since its previous report."""
 
-    load: LoadReport | None = None
-    """The load since the previous report, or None if the worker was idle."""
+    load: LoadReport | None = None  # Since the previous report, or None if the worker was idle.
     counts: list[tuple[AttemptKey, int]] = []
     routes: list[tuple[RouteKey, int]] = []
     requests: list[InFlight] | None = None
@@ -61,12 +57,10 @@ class Active(msgspec.Struct, tag=True):
 class Poll(msgspec.Struct):
     """The registrar's request for a ``Report``."""
 
+    # The full name, host and port, or None unless this server is the registered one.
     instance: tuple[str, str, int] | None
-    """The full name, host and port, or None unless this server is the registered one."""
-    is_name_certain: bool = False
-    """Whether the registrar knows the namespace in that full name for certain."""
-    is_stopping: bool = False
-    """Whether the report must list the requests in flight."""
+    is_name_certain: bool = False  # The registrar is certain of the namespace in that full name.
+    is_stopping: bool = False  # If so, the report must list the requests in flight.
 
 
 def _plain(value: Any) -> object:

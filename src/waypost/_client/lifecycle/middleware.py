@@ -51,12 +51,10 @@ _ASGI_HEADERS = frozenset(
     (_ASGI_TARGET_HEADER, _ASGI_PAGE_HEADER, b"user-agent", PROBE_HEADER.encode())
 )
 _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
-_NORMAL_CLOSURE = 1000
-"""The code with which a WebSocket closes if the application names none."""
+_NORMAL_CLOSURE = 1000  # A WebSocket closes with this code if the application names none.
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
-_CHUNK_BYTES = 1 << 16
-"""The size of the chunks in which a rejected body is read, which bounds memory use."""
+_CHUNK_BYTES = 1 << 16  # A rejected body is read in chunks, to bound memory use.
 
 
 def is_callable_with(app: Any, *arguments: str) -> bool:

@@ -47,18 +47,15 @@ from waypost.model import LoadReport
 
 log = SafeLogger("waypost.integrations")
 
+# How long a worker without requests must live to count as working, which excludes a crash loop.
 SETTLE_S: Final = 1.0
-"""How long a worker without requests must live to count as working, which excludes a crash loop."""
-_LINE_BYTES_MAX: Final = 16 << 20
-"""The size of a message, which allows for a list of 100,000 requests in flight."""
+_LINE_BYTES_MAX: Final = 16 << 20  # Allows for a message that lists 100,000 requests in flight.
 
+# The shortest wait for a working worker, and the interval at which a wait checks the port.
 REPLACEMENT_S: Final = 5.0
-"""The shortest wait for a working worker, and the interval at which a wait checks the port."""
 
-_POLLS_PER_LEASE: Final = 4
-"""How often to check a worker per TTL. It takes three checks to notice that one is frozen."""
-_RESPONSE_S: Final = 0.25
-"""How long a stop waits for a worker's report. A worker that takes longer is busy."""
+_POLLS_PER_LEASE: Final = 4  # It takes three checks to notice that a worker is frozen.
+_RESPONSE_S: Final = 0.25  # How long a stop waits for a worker's report. A slower worker is busy.
 UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with --port or port=."
 
 
@@ -81,15 +78,11 @@ class Worker(asyncio.Protocol):
         self._buffer = b""
         self._is_authenticated = False
         self._is_foreign = False
+        # The one pending timer. Until the secret arrives, it aborts the connection after a while.
+        # From then on, it is the timer of `poll_later`.
         self._timer: asyncio.TimerHandle | None = None
-        """The one pending timer. Until the secret arrives, it aborts the connection after a while.
-
-        From then on, it is the timer of ``poll_later``.
-        """
-        self._silent_s = 0.0
-        """How long the current poll has had no response."""
-        self._cpu_time: float | None = None
-        """The CPU time at the previous check of a silent worker, or None before the first one."""
+        self._silent_s = 0.0  # How long the current poll has had no response.
+        self._cpu_time: float | None = None  # At the previous check of a silent worker, if any.
 
         self.is_settled = False
         self.is_frozen = False
@@ -250,29 +243,28 @@ class ObservedServer(Server):
         self.connections: set[Worker] = set()
         self.workers: list[Worker] = []
         self.selected: list[Worker] = []
+        # The registrar's settings. `settings` combines them with those of the selected hook.
         self._own_settings = settings
-        """The registrar's settings. ``settings`` combines them with those of the selected hook."""
+
         self._listener = listener
         self._secret = secret
 
         self._began_s = monotonic()
-        self._chosen: Listening | None = None
-        """The address of the server that was chosen last, or None before the first choice."""
+        self._chosen: Listening | None = None  # The latest choice, or None before the first one.
 
+        # How long to wait for a working worker. A slow application gets twice its first start.
         self._replacement_s = REPLACEMENT_S
-        """How long to wait for a working worker. A slow application gets twice its first start."""
+        # The latest timer of that wait, or None while the server has a working worker.
         self._replacement_timer: asyncio.TimerHandle | None = None
-        """The latest timer of that wait, or None while the server has a working worker."""
+
         self._is_replacement_overdue = False
         self._is_stopping = False
         self._sockets = Connections()
 
+        # Where the reports go, or None until the instance is registered.
         self._destination: tuple[ClientCore, Registration] | None = None
-        """Where the reports go, or None until the instance is registered."""
-        self._sends_load = True
-        """False if something other than the workers reports the instance's load."""
-        self._load_interval_s = REPORT_S
-        """The time between two load reports, as the registry has last requested it."""
+        self._sends_load = True  # False if something other than the workers reports the load.
+        self._load_interval_s = REPORT_S  # Between two reports, as the registry last requested.
         close_in_children(listener)
 
     async def watch(self) -> None:

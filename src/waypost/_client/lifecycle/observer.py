@@ -39,8 +39,8 @@ lazy from waypost._client.lifecycle.election import Election
 log = SafeLogger("waypost.integrations")
 
 
+# Schedules a function on the server's event loop, from any thread.
 CallSoon = Callable[[Callable[[], object]], object]
-"""Schedules a function on the server's event loop, from any thread."""
 
 
 class Link:
@@ -98,8 +98,9 @@ class Observer:
     ) -> None:
         """Begin to observe. ``addresses`` are those that the server is configured with."""
         self.hook = hook
+        # The identity of this server, by which the hook recognizes calls for another one.
         self._target = hook.new_target()
-        """The identity of this server, by which the hook recognizes calls for another one."""
+
         self._state = State(
             pid=os.getpid(),
             settings=hook.settings,
@@ -109,23 +110,20 @@ class Observer:
             is_in_code=hook.is_in_code,
         )
 
+        # The address of the ancestor that is the registrar, or None if a worker must be.
         self._parent = parent_registrars.get(hook_key(hook.name))
-        """The address of the ancestor that is the registrar, or None if a worker must be."""
+
         self.hold_signal: Callable[[], object] = stop_signal.install
         if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
             self.hold_signal = lambda: None
 
         self._link: Link | None = None
-        self._election: Election | None = None
-        """This worker's part in choosing a registrar. It stays None if that is an ancestor."""
-        self._lock = OsLock()
-        """Makes ``leave`` wait while the observer's thread joins an election."""
-        self._started = Flag()
-        """A flag that is set when the server serves, or when the observer leaves before that."""
+        self._election: Election | None = None  # It stays None if the registrar is an ancestor.
+        self._lock = OsLock()  # Makes `leave` wait while the observer's thread joins an election.
+        self._started = Flag()  # Set when the server serves, or the observer leaves before that.
         self._is_leaving = False
         self._call_soon: CallSoon | None = None
-        self._pinged_s: float | None = None
-        """The time of the ping that the event loop has yet to run, or None if there is none."""
+        self._pinged_s: float | None = None  # The ping that the event loop has yet to run, if any.
 
         self._target.note_start()
         if self._parent is None:
@@ -326,7 +324,6 @@ def leave_all(leaving: Iterable[Observer], *, drain: bool) -> None:
         has_ended.wait()
 
 
-observers: Final[list[Observer]] = []
-"""The observers of this process that are not closed, oldest first."""
+observers: Final[list[Observer]] = []  # Those of this process that are not closed, oldest first.
 stop_signal: Final = StopSignal(lambda: leave_all(observers.copy(), drain=True))
 after_fork(observers.clear)

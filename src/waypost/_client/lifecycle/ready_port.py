@@ -14,15 +14,12 @@ from waypost._base.os.forks import after_fork, close_in_children
 from waypost._base.protocol.routing.readiness import REASONS
 from waypost._client.lifecycle.sockets import open_ready_port
 
-_REQUEST_S: Final = 5.0
-"""The time for a request. A probe sends it at once."""
-_HEAD_BYTES_MAX: Final = 16_384
-"""The size of a request, which allows for the cookies of a browser."""
+_REQUEST_S: Final = 5.0  # A probe sends its request at once.
+_HEAD_BYTES_MAX: Final = 16_384  # Allows for the cookies of a browser.
+# Above this number, the oldest connection is closed, so idle ones cannot keep a probe out.
 _CONNECTIONS_MAX: Final = 64
-"""The oldest connection is closed above this number, so idle ones cannot keep a probe out."""
 
-WhyUnready = Callable[[], str]
-"""Returns the reason why an instance is not ready, or ""."""
+WhyUnready = Callable[[], str]  # Returns why an instance is not ready, or "" if it is.
 
 
 def text_response(status: str, text: str, headers: str = "", *, has_body: bool = True) -> bytes:

@@ -31,27 +31,25 @@ from waypost.model import Record
 
 log = SafeLogger("waypost.integrations")
 
-_OUTPUT_CHARS_MAX: Final = 500
-"""How much of a check's output to log. The output can be a whole page."""
+_OUTPUT_CHARS_MAX: Final = 500  # How much of a check's output to log. It can be a whole page.
 
 _STATIC_REGISTRY: Final = (
     "is not registered, because the registry's address is a static list. To register it, set "
     "$WAYPOST to the address of a registry."
 )
+# The arguments that can change without a new registration.
 _UPDATABLE: Final = {"meta", "tags", "version", "weight", "zone"}
-"""The arguments that can change without a new registration."""
+# The settings that configure the client, and are not arguments of the registration.
 _CLIENT_KEYS: Final = ("registry", "namespace", "registers")
-"""The settings that configure the client, and are not arguments of the registration."""
+# The pause before a refused replica tries again. Each attempt takes an entry in the log.
 _REFUSED_S: Final = 30.0
-"""The pause before a refused replica tries again. Each attempt takes an entry in the log."""
 
 
 class Predecessor(NamedTuple):
     """The instance that another worker has registered, and that this process continues."""
 
     id: str
-    incarnation: int
-    """The incarnation of the instance, or 0 if that worker had not registered it yet."""
+    incarnation: int  # 0 if that worker had not registered the instance yet.
 
 
 class Registrar:
@@ -85,17 +83,14 @@ class Registrar:
         self.predecessor: Predecessor | None = None
         self.ending: Ending | None = None
 
+        # The settings that `_apply` has last seen. If it is empty, `_apply` tries again.
         self._applied: dict[str, Any] = {}
-        """The settings that ``_apply`` has last seen. If it is empty, ``_apply`` tries again."""
-        self._is_announced = False
-        """Whether the current registration has been announced. A refusal resets it."""
-        self._following: asyncio.Task[None] | None = None
-        """The task that updates ``readiness``."""
+        self._is_announced = False  # Refers to the current registration. A refusal resets it.
+        self._following: asyncio.Task[None] | None = None  # Updates `readiness`.
         self._check_log: asyncio.Task[None] | None = None
+        # The event loop time at which the registry last refused the instance for good.
         self._refused_at_s: float | None = None
-        """The event loop's time at which the registry has last refused the instance for good."""
-        self._why_waiting = ""
-        """The latest logged reason why the claim is waiting."""
+        self._why_waiting = ""  # The latest logged reason why the claim is waiting.
 
     async def update(self, listening: Listening) -> None:
         server = self._server

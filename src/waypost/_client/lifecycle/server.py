@@ -20,12 +20,12 @@ from waypost.model import MTLS_KEY, Instance
 
 log = SafeLogger("waypost.integrations")
 
-Ending = Literal["drain", "leave", "disconnect"]
-"""How a lifecycle ends.
-
-"drain" stops new calls, waits for the requests in flight, and then deregisters. "leave" deregisters
-at once. With "disconnect", the instance stays registered, so that another process can take it over.
-"""
+# How a lifecycle ends.
+Ending = Literal[
+    "drain",  # Stop new calls, wait for the requests in flight, and then deregister.
+    "leave",  # Deregister at once.
+    "disconnect",  # Stay registered, so that another process can take the instance over.
+]
 
 
 class Server:

@@ -24,23 +24,24 @@ from waypost._client.settings.variables import (
 from waypost.errors import Invalid
 from waypost.model._limits import META_PAIRS_MAX
 
+# How long a stop waits for requests, which is most of the 30 s that Kubernetes allows.
 DRAIN_S: Final = 25.0
-"""How long a stop waits for requests, which is most of the 30 s that Kubernetes allows."""
+# How long a stop waits for a stream, which may never end. Docker allows a stop 10 s.
 STREAM_S: Final = 7.0
-"""How long a stop waits for a stream, which may never end. Docker allows a stop 10 s."""
+# How long a stop waits for consumers to confirm the drain. Only one that hangs needs so long.
 CONFIRM_S: Final = 5.0
-"""How long a stop waits for consumers to confirm the drain. Only one that hangs needs so long."""
+# How long a server keeps serving after the drain, for the requests that are in transit.
 LINGER_S: Final = 0.5
-"""How long a server keeps serving after the drain, for the requests that are in transit."""
+# How long a server may take to start without a warning. Most need far less time.
 WARN_S: Final = 10.0
-"""How long a server may take to start without a warning. Most need far less time."""
+# How often to poll for the end of a start or a handover. A longer interval would delay both.
 LOOK_S: Final = 0.025
-"""How often to poll for the end of a start or a handover. A longer interval would delay both."""
+# How long a worker or its event loop may be too busy to respond. Few requests take longer.
 BLOCKED_S: Final = 60.0
-"""How long a worker or its event loop may be too busy to respond. Few requests take longer."""
+
 STARTING: Final = "{} has not finished starting. If that lasts, see its log."
+# The metadata key that lists a program's other ports, if the registered one was a guess.
 OTHER_PORTS_KEY: Final = "other_ports"
-"""The metadata key that lists a program's other ports, if the registered one was a guess."""
 
 _VARIABLES: Final = {
     "host": HOST_VARIABLE,
@@ -50,8 +51,8 @@ _VARIABLES: Final = {
     "version": VERSION_VARIABLE,
     "zone": ZONE_VARIABLE,
 }
+# The settings that are not arguments of `Registry.register`.
 _LIFECYCLE_KEYS: Final = ("drain", "linger", "namespace", "ready_port", "registers", "registry")
-"""The settings that are not arguments of ``Registry.register``."""
 
 
 def read_variables() -> dict[str, Any]:
@@ -93,8 +94,7 @@ class InstanceSettings(NamedTuple):
     name: str
     options: dict[str, Any]
     variables: dict[str, Any]
-    own_tags: tuple[str, ...] = ()
-    """The tags that the server adds, such as the queues of a Celery worker."""
+    own_tags: tuple[str, ...] = ()  # Added by the server, such as the queues of a Celery worker.
     own_meta: dict[str, str] | None = None
 
     def get(self, key: str, default: Any = None) -> Any:

@@ -38,8 +38,9 @@ class TcpSocket(NamedTuple):
     host: str
     port: int
     is_listener: bool
+    # The received bytes that wait for the program, or a listener's waiting connections.
     unread: int
-    """The received bytes that wait for the program, or a listener's waiting connections."""
+
     unsent: int
     user: int
     inode: int

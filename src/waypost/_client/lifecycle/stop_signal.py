@@ -72,12 +72,10 @@ class StopSignal:
         self._drain = drain
         self._has_drain_begun = False
         self._drained = Flag()
+        # The handler of SIGTERM after the last installation, to notice when it is replaced.
         self._installed_handler: object = None
-        """The handler of SIGTERM after the last installation, to notice when it is replaced."""
-        self._has_console_handler = False
-        """Whether the handler for Windows is installed. No server replaces that one."""
-        self._pid = 0
-        """The process that has installed the handler. A forked child must install its own."""
+        self._has_console_handler = False  # The handler for Windows, which no server replaces.
+        self._pid = 0  # The process that has installed the handler. A forked child needs its own.
         self.is_stopping: Callable[[], bool] = lambda: False
         self.stop_server: Callable[[], None] = partial(signal_main_thread, signal.SIGINT)
 

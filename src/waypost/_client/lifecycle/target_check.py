@@ -26,12 +26,11 @@ lazy from waypost._client.provider.desired_state import is_registered_here
 lazy from waypost._client.provider.own_host import may_be_local
 
 REJECTION: Final = "The call was meant for another service. Send it to another instance."
-DISCARDED_BYTES_MAX: Final = 64 << 20
-"""How much of a rejected call's body a hook reads before it responds.
 
-If a body is left unread, some servers reset the connection before the client sees the response. The
-limit exceeds the bodies that programs hold in memory, and bounds the work that a client can cause.
-"""
+# How much of a rejected call's body a hook reads before it responds. If a body is left unread, some
+# servers reset the connection before the client sees the response. The limit exceeds the bodies
+# that programs hold in memory, and bounds the work that a client can cause.
+DISCARDED_BYTES_MAX: Final = 64 << 20
 
 
 class HookedService:
@@ -46,12 +45,9 @@ class HookedService:
         self.service = service
         self._host = host
         self._port = port
-        self._full_name = ""
-        """The name with its namespace, or "" until the namespace is known."""
-        self._started_s = inf
-        """The time at which the server began to start, or infinity if it has not."""
-        self._stopped_s = inf
-        """The time at which the server began to stop, or infinity if it has not."""
+        self._full_name = ""  # The name with its namespace, or "" until the namespace is known.
+        self._started_s = inf  # When the server began to start, or infinity if it has not.
+        self._stopped_s = inf  # When the server began to stop, or infinity if it has not.
         self.socket: Listening | None = None
         _hooks.add(self)
 
@@ -117,8 +113,8 @@ class HookedService:
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
+# By the name of each hook. It lets most calls pass after one lookup.
 _full_names: Final[dict[str, str]] = {}
-"""The full name for the name of each hook, which lets most calls pass after one lookup."""
 
 
 def rejected_target(name: str, targets: str, local_port: object) -> str:

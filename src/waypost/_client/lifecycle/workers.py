@@ -33,11 +33,9 @@ from waypost._base.protocol.routing.readiness import ReadyState
 
 log = SafeLogger("waypost.integrations")
 
+# The fixed size of the `SharedInstance` in the file. It fits the longest instance id, four numbers,
+# a state and a channel. The bytes that are locked follow it.
 _SHARED_BYTES: Final = 512
-"""The fixed size of the ``SharedInstance`` in the file. The bytes that are locked follow it.
-
-It fits the longest instance id, four numbers, a state and a channel.
-"""
 
 
 class SharedInstance(msgspec.Struct, array_like=True):
@@ -45,23 +43,19 @@ class SharedInstance(msgspec.Struct, array_like=True):
 
     id: str = ""
     incarnation: int = 0
-    registered_by: int = 0
-    """The process id of the latest registrar that has registered the instance."""
+    registered_by: int = 0  # The process id of the latest registrar that has registered it.
+    # The address and the secret with which observers connect to the registrar.
     channel: tuple[str, str] = ("", "")
-    """The address and the secret with which observers connect to the registrar."""
-    supervisor: int | None = None
-    """The ``supervisor_id`` of the registrar."""
+    supervisor: int | None = None  # The `supervisor_id` of the registrar.
+    # The latest readiness. A worker that takes over a ready instance does not poll again.
     state: ReadyState = "unregistered"
-    """The latest readiness. A worker that takes over a ready instance does not poll again."""
-    version_checksum: int = 0
-    """The CRC-32 of the version to which ``state`` applies."""
+    version_checksum: int = 0  # The CRC-32 of the version to which `state` applies.
 
 
 class Workers(ABC):
     """The workers that serve one instance, as seen from one of them."""
 
-    is_shared: bool
-    """Whether other processes can serve the same instance."""
+    is_shared: bool  # Whether other processes can serve the same instance.
 
     @abstractmethod
     def read(self) -> SharedInstance | None:
@@ -120,8 +114,7 @@ class SharingWorker(Workers):
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._position = OsLock()
-        """A lock for the file's position, which the threads of this process share."""
+        self._position = OsLock()  # Protects the file's position, which all threads share.
         while not self._join():
             self._close_file()
 

@@ -14,17 +14,14 @@ from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost.errors import TimedOut
 
+# How long the client may be disconnected, or receive no data, before a lookup uses the cache. The
+# time allows for a TLS handshake and a login, and still lets the lookup end within a second.
 CACHE_AFTER_S: Final = 0.7
-"""How long the client may be disconnected, or receive no data, before a lookup uses the cache.
 
-The time allows for a TLS handshake and a login, and still lets the lookup end within a second.
-"""
+# How long a new client's lookup waits for the first node before the client tries the next. If one
+# of three nodes drops all packets, a third of all new clients try that node first. Without this
+# limit, they would spend `CACHE_AFTER_S` on it, and then use an outdated cache.
 SKIP_AFTER_S: Final = 0.3
-"""How long a new client's lookup waits for the first node before the client tries the next node.
-
-Suppose that one of three nodes drops all packets. A third of all new clients try that node first.
-Without this limit, they would spend ``CACHE_AFTER_S`` on it, and then use an outdated cache.
-"""
 
 
 async def connect_promptly(channel: Channel) -> NodeConnection:

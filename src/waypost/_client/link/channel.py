@@ -41,33 +41,24 @@ from waypost.errors import (
 )
 from waypost.model import Revision
 
+# The longest time for which the old connection waits for the first responses on the new one. It is
+# enough for a leader election to finish.
 HAND_OVER_S: Final = 5.0
-"""The longest time for which the old connection waits for the first responses on the new one.
 
-The timeout is long enough for a leader election to finish.
-"""
+# How much longer the old connection then stays open for its own outstanding responses, which
+# normally arrive within milliseconds.
 RETIRE_S: Final = 1.0
-"""How much longer the old connection then stays open for its own outstanding responses.
 
-Responses normally arrive within milliseconds, so one second is enough.
-"""
-
+# The average delay before a new client reconnects to a randomly chosen node. It lets short-lived
+# clients exit without opening a second connection.
 SPREAD_S: Final = 2.0
-"""The average delay before a new client reconnects to a randomly chosen node.
-
-The delay lets short-lived clients exit without opening a second connection.
-"""
 
 log = SafeLogger("waypost.client")
 
-CLOSE_S: Final = 1.0
-"""How long ``close`` waits for buffered data to be sent.
+CLOSE_S: Final = 1.0  # How long `close` waits to send buffered data. It must not delay an exit.
 
-The timeout is short so that closing the client does not delay process exit.
-"""
-
+# Whether a wait for a connection raises an error once every address has failed.
 GiveUp = Literal["always", "if_never_connected", "never"]
-"""Whether a wait for a connection raises an error once every address has failed."""
 
 
 class ChannelListener(Protocol):
@@ -104,14 +95,15 @@ class Channel:
 
         # Information from the registry
         self.cluster = ""
-        self.seen: Revision = 0
-        """The highest revision that this client has seen. Reads must not return older data."""
+        self.seen: Revision = 0  # The highest revision so far. Reads must not return older data.
+        # The latest rejection of the connection string since the last successful connection.
         self.refusal: Unavailable | None = None
-        """The latest rejection of the connection string since the last successful connection."""
 
         # The state of the connection
+
+        # Unlike `connection`, this keeps a closed connection until `_run` handles its loss.
         self._latest_connection: NodeConnection | None = None
-        """Unlike ``connection``, this keeps a closed connection until ``_run`` handles its loss."""
+
         self.disconnected_at = self._loop.time()
         self._has_connected = False
         self._is_suspended = False
@@ -125,15 +117,17 @@ class Channel:
             known = known_addresses(options.registry)
             self._failover.recall(known, former_members(options.registry))
         self._remembered = set(self._failover.addresses).difference(self._given)
+        # Surrounds the current attempt, without a deadline, so that any task can interrupt it.
         self._attempt_timeout: asyncio.Timeout | None = None
-        """Surrounds the current attempt, without a deadline, so that any task can interrupt it."""
+
         self._has_skipped_first_node = False
 
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
         self._old_connections: set[NodeConnection] = set()
+        # Done from a call of `leave` until that has been handled. Its result is `if_replaced`.
         self._leave_request: asyncio.Future[bool] = self._loop.create_future()
-        """Done from a call of ``leave`` until that has been handled. Holds ``if_replaced``."""
+
         self._spread_timer: asyncio.TimerHandle | None = None
 
     def open(self, listener: ChannelListener) -> None:

@@ -51,25 +51,21 @@ from waypost.errors import (
     with_cause,
 )
 
+# The most requests in flight. Further ones wait, because the node would refuse them. The rest of
+# the node's limit is for the few requests without flow control, such as a login.
 UNDER_WAY_MAX: Final = wire.TASKS_MAX - 4
-"""The maximum number of requests in flight. Further ones wait, because the node would refuse them.
 
-The rest of the node's limit is for the few requests without flow control, such as a login.
-"""
-ID_MAX: Final = 2**32 - 1
-"""The largest frame id that fits the 32-bit field of the frame header."""
+ID_MAX: Final = 2**32 - 1  # The frame header has 32 bits for the id.
+
+# Multiplies the connect timeout. When a node fails, all of its clients reconnect at once, and their
+# TLS handshakes queue up on the remaining nodes. The longer timeout lets a client wait for its turn
+# instead of starting over.
 TLS_TIMEOUT_FACTOR: Final = 3
-"""The factor by which the connect timeout is multiplied for TLS connections.
 
-When a node fails, all of its clients reconnect at the same time, and their TLS handshakes queue up
-on the remaining nodes. The longer timeout lets a client wait for its turn instead of starting over.
-"""
+# `_response_timeout` splits a timeout into this many consecutive timers. If this process stalls,
+# only the current timer expires, so a stall uses up at most a quarter of the timeout.
 TIMEOUT_STEPS: Final = 4
-"""The number of consecutive timers that ``_response_timeout`` splits a timeout into.
 
-If this process stalls, only the current timer expires. With four timers, a stall therefore uses up
-at most a quarter of the timeout.
-"""
 _HTTP_PORT: Final = (
     "That is an HTTP port, but this client uses the native protocol. Connect to the native port, "
     "which is 8300 by default."
@@ -90,12 +86,12 @@ _EVENTS: Final = frozenset(
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 
+# Receives a watch event as the frame kind, the watch id and the body.
 FrameHandler = Callable[[int, int, bytes], None]
-"""A callback for watch events, which receives the frame kind, the watch id and the body."""
 
 
+# Receives a write response as the connection, the frame kind, the id and the body.
 OnWritten = Callable[["NodeConnection", int, int, bytes], None]
-"""A callback for write responses, which receives the connection, frame kind, id and body."""
 
 
 class ClientOrigin:
@@ -134,22 +130,16 @@ class NodeConnection(asyncio.Protocol):
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
         loop = asyncio.get_running_loop()
         self.address = address
-        self.registry = origin.registry
-        """The connection string as it was when this connection was opened."""
+        self.registry = origin.registry  # The connection string as it was at the time of opening.
         self.next_id = origin.next_id
         self.opened_at = loop.time()
-        self.closed: asyncio.Future[str] = loop.create_future()
-        """A future that resolves to the close reason when the connection closes."""
-        self.lease_ms = 0
-        """The lease of the session that this connection keeps alive, or 0 if there is none."""
+        self.closed: asyncio.Future[str] = loop.create_future()  # Its result is the reason.
+        self.lease_ms = 0  # Of the session that this connection keeps alive, or 0 without one.
 
         # Information from the node
-        self.welcome: wire.Welcome
-        """The node's response to the handshake. The attribute does not exist before that."""
-        self.is_going_away = False
-        """Whether the node has asked the client to move to another node."""
-        self.redirect_address = ""
-        """The address of a less loaded node, if this node recommended one."""
+        self.welcome: wire.Welcome  # The attribute does not exist before the handshake's response.
+        self.is_going_away = False  # The node has asked the client to move to another node.
+        self.redirect_address = ""  # A less loaded node, if this node has recommended one.
 
         # Callbacks, which the users of the connection replace
         self.on_data: Callable[[], None] = _nothing
@@ -158,30 +148,29 @@ class NodeConnection(asyncio.Protocol):
         self.on_silent: Callable[[], None] = _nothing
         self.on_late: Callable[[], None] = _nothing
         self.on_going: Callable[[], None] = _nothing
+        # Called with the addresses that the node advertises.
         self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
-        """Called with the addresses that the node advertises."""
+        # Called when another connection has taken over the session.
         self.on_moved: Callable[[], None] = _nothing
-        """Called when another connection has taken over the session."""
+        # Called when another process has registered the id of one of the session's instances.
         self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
-        """Called when another process has registered the id of one of the session's instances."""
 
         # The socket
         self._loop = loop
         self._transport: asyncio.Transport | None = None
+        # A copy of the socket's address, because a task may ask after the transport is gone.
         self._local_address: tuple[str, int] = ("", 0)
-        """A copy of the socket's address, because a task may ask after the transport is gone."""
+
         self._reader = FrameReader(wire.RESPONSE_BYTES_MAX)
         self._liveness = Liveness(self.opened_at)
         self._check_timer: asyncio.TimerHandle | None = None
         self._late_since: float | None = None  # Limits ``on_late`` to one call for each silence.
         self._is_retiring = False
-        self._why = ""
-        """The reason why the connection is closing or closed, or "" before that."""
+        self._why = ""  # Why the connection is closing or closed, or "" before that.
 
         # Requests that wait for a response
         self._requests: dict[int, asyncio.Future[bytes]] = {}
-        self._drains: set[asyncio.Future[bytes]] = set()
-        """The futures in ``_requests`` that belong to drain requests."""
+        self._drains: set[asyncio.Future[bytes]] = set()  # The drain requests in `_requests`.
         self._write_ids: set[int] = set()
         self._request_slots = asyncio.Semaphore(UNDER_WAY_MAX)
 

@@ -29,42 +29,36 @@ from waypost._base.protocol.access.addresses import ADDRESSES_MAX, Address
 from waypost._base.protocol.access.connection_string import add_advice
 from waypost.errors import Unavailable, with_cause
 
+# Between reconnection attempts. With the cap, clients reconnect within seconds even after a long
+# outage.
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
-"""The backoff between reconnection attempts.
 
-The delay is capped so that clients reconnect within seconds even after a long outage.
-"""
+# The longest delay after a node has refused the login. Such an attempt costs the node a TLS
+# handshake, unlike an attempt that does not reach it.
 REFUSED_CAP_MS: Final = 5_000
-"""The longest delay after a node has refused the login.
 
-Such an attempt costs the node a TLS handshake, unlike an attempt that does not reach it.
-"""
+# Between the attempts of a connected client to find a node that has a quorum. Each attempt costs a
+# TLS handshake, so the delay grows. When the other nodes regain their quorum, the lease of the
+# client's session starts again, and the client must find them before it ends. The cap is therefore
+# half of the default lease.
 SEARCH_BACKOFF: Final = Backoff(base_ms=500, cap_ms=5_000)
-"""The backoff between the attempts of a connected client to find a node that has a quorum.
 
-Each attempt costs a TLS handshake, so the delay grows. When the other nodes regain their quorum,
-the lease of the client's session starts again, and the client must find them before it ends. The
-cap is therefore half of the default lease.
-"""
+# The random share of a delay between handshakes. Full jitter would double their rate.
 _HANDSHAKE_JITTER: Final = 0.2
-"""The random share of a delay between handshakes. Full jitter would double their rate."""
+
+# A connection that stays open this long is stable. One that closes sooner counts as a failed
+# attempt, so the client backs off.
 LIVED_MS: Final = 1_000
-"""How long a connection must stay open to count as stable.
 
-A connection that closes sooner counts as a failed attempt, so the client backs off.
-"""
+# The most doublings of the connect timeout. Without a limit, an unreachable node would delay the
+# attempts on the other nodes for too long.
 TIMEOUT_DOUBLINGS: Final = 3
-"""The maximum number of times that the connect timeout is doubled.
-
-Without a limit, an unreachable node would delay the attempts on the other nodes for too long.
-"""
 
 
 class Attempt(msgspec.Struct, frozen=True, gc=False):
     address: Address
     wait_ms: int
-    timeout_factor: int
-    """The factor by which to multiply the connect timeout."""
+    timeout_factor: int  # Multiplies the connect timeout.
 
 
 class NodeFailover:
@@ -89,13 +83,12 @@ class NodeFailover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
-        self._was_busy = False
-        """Whether a TLS handshake has timed out since the last stable connection."""
+        self._was_busy = False  # A TLS handshake has timed out since the last stable connection.
+        # The last failed attempt reached a node, which refused the login.
         self._was_refused = False
-        """Whether the last failed attempt reached a node, which refused the login."""
+
         self._whys: dict[Address, str] = {}
-        self._delay_max_ms = REFUSED_CAP_MS
-        """The upper limit for every delay, which ``limit_delay`` lowers for a short lease."""
+        self._delay_max_ms = REFUSED_CAP_MS  # `limit_delay` lowers it for a short lease.
 
     @property
     def has_choice(self) -> bool:

@@ -30,35 +30,29 @@ from typing import Final
 
 from waypost._base.protocol.native import wire
 
+# A node is silent after this many ping intervals without incoming data. The client sends a ping
+# after one interval, and allows one more for the response.
 SILENT_PINGS: Final = 2
-"""The number of ping intervals without incoming data after which a node counts as silent.
 
-The client sends a ping after one interval, and then allows one more interval for the response.
-"""
+# A request to the leader causes a ping after this many ping intervals. The leader has at least as
+# long again to respond. Together, that is enough for an election.
 LATE_PINGS: Final = 0.25
-"""The number of ping intervals after which a request to the leader causes a ping.
 
-The leader has at least as long again to respond. Together, that is enough for an election.
-"""
+# The leader may take this many times as long for that ping as for its slowest recent response, so
+# that the clients of a busy or distant leader do not load the other nodes with their questions.
 SLOW_FACTOR: Final = 2
-"""The leader may take this many times as long for that ping as for its slowest recent response.
 
-The clients of a busy or distant leader therefore do not load the other nodes with their questions.
-"""
-SLOW_MEMORY_S: Final = 20.0
-"""How long a slow response counts as recent."""
+SLOW_MEMORY_S: Final = 20.0  # How long a slow response counts as recent.
 # Every timer is a little late. If that counted as a stall, a check would move its own deadline.
 _TIMER_SLACK_S: Final = 0.005
+
+# An idle connection delays its ping and its deadlines by this many ping intervals. It then pings
+# after 3.5 intervals, which is just after the node's ping should arrive.
 IDLE_PINGS: Final = 2.5
-"""The number of ping intervals by which an idle connection delays its ping and its deadlines.
 
-An idle client then pings after 3.5 intervals, which is just after the node's ping should arrive.
-"""
+# The shortest lease, as a multiple of `deadline_ms`, with which a connection can become idle. A
+# shorter lease could expire before an idle client has detected a failure and reconnected.
 IDLE_LEASE_DEADLINES: Final = 2
-"""The shortest lease, as a multiple of ``deadline_ms``, with which a connection can become idle.
-
-A shorter lease could expire before an idle client has detected a failure and reconnected.
-"""
 
 
 class Liveness:
@@ -72,19 +66,18 @@ class Liveness:
         self.last_received_at = now
         self.last_sent_at = now
         self.last_ping_at = now
-        self.expects_data = False
-        """Whether the client has asked for something since it last received data."""
-        self.is_leader = False
-        """The node's latest report of ``Welcome.is_leading``."""
+        self.expects_data = False  # The client has asked for something since it last received data.
+        self.is_leader = False  # The node's latest report of `Welcome.is_leading`.
 
         self._ping_ms = wire.PING_MS
         self._deadline_ms = wire.DEADLINE_MS
         self._silent_pings = SILENT_PINGS
 
+        # `last_received_at`, moved forward by any time that does not count.
         self._silent_since = now
-        """The value of ``last_received_at``, moved forward by any time that does not count."""
+        # How much of the silence does not count because the connection is idle. 0 while busy.
         self._idle_allowance_s = 0.0
-        """How much of the silence does not count because the connection is idle. 0 while busy."""
+
         self._check_due_at = 0.0
 
         # The time of the first request since the last data, moved forward like ``_silent_since``.

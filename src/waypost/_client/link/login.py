@@ -21,8 +21,8 @@ from waypost.errors import Unauthenticated, WaypostError
 
 log = SafeLogger("waypost.client")
 
+# The shortest delay between renewals. Attempts become more frequent as the expiry approaches.
 RETRY_MIN_S: Final = 0.5
-"""The shortest delay between renewals. Attempts become more frequent as the expiry approaches."""
 
 
 class UnreadableJwt(Unauthenticated):

@@ -32,15 +32,14 @@ from waypost.errors import Invalid, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")
 
+# The longest random delay before switching to another node. It keeps the clients of a stopping node
+# from all reconnecting at the same moment.
 MOVE_WITHIN_S: Final = 0.1
-"""The maximum random delay before switching to another node.
 
-The delay keeps the clients of a stopping node from all reconnecting at the same moment.
-"""
+# The pauses before each time that the client asks whether a late leader has been replaced.
 ELECTION_WAITS_S: Final = (0, 0.05, 0.1, 0.2, 0.4)
-"""The pauses before each time that the client asks whether a late leader has been replaced."""
+# The time for all of those questions, so that they do not delay the search after a silence.
 REPLACE_WITHIN_S: Final = 1.25
-"""The time for all of those questions, so that they do not delay the search after a silence."""
 
 
 class NodeSearch:
@@ -56,8 +55,7 @@ class NodeSearch:
         self._connect = connect
         self._random = random
         self._loop = asyncio.get_running_loop()
-        self._failures = 0
-        """The number of consecutive searches that have found no node."""
+        self._failures = 0  # Consecutive searches that have found no node.
         self._last_failed_at = 0.0
 
     def reset(self) -> None:

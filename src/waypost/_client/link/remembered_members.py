@@ -37,19 +37,18 @@ from waypost._client.link.node_search import parse_node_addresses
 from waypost._client.settings.options import CONNECT_TIMEOUT_S
 from waypost.errors import Invalid, WaypostError
 
+# Former members are kept, because the node that no longer lists them may be the stale one.
 FORMER_MAX: Final = 8
-"""How many former members are kept. The node that no longer lists them may be the stale one."""
 
+# Written by `waypost serve --install`.
 NODE_UNIT: Final = Path("/etc/systemd/system/waypost.service")
-"""The unit that ``waypost serve --install`` writes."""
 
 
 class _Content(msgspec.Struct, frozen=True):
     members: tuple[str, ...] = ()
-    former: tuple[str, ...] = ()
-    """The earlier members, the latest first."""
+    former: tuple[str, ...] = ()  # The earlier members, the latest first.
+    # The addresses of the connection strings that have led to these members.
     given: tuple[str, ...] = ()
-    """The addresses of the connection strings that have led to these members."""
 
 
 def known_addresses(registry: ConnectionString) -> list[Address]:

@@ -8,19 +8,13 @@ from waypost._base.net.backoff import Backoff
 from waypost._base.os.rng import random
 from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 
+# How long a node may keep returning errors before the client switches to another node. A leader
+# election normally finishes within this time, so its errors cause no failover.
 MOVE_AFTER_MS: Final = 500
-"""How long a node may keep returning errors before the client switches to another node.
-
-A leader election normally finishes within this time, so the errors during an election do not
-trigger a failover.
-"""
 
 
+# For writes and session attach requests. The minimum delay prevents a busy loop.
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000, min_ms=25)
-"""The backoff for retrying writes and session attach requests.
-
-The minimum delay prevents the retries from turning into a busy loop.
-"""
 
 
 class Retry:
@@ -41,14 +35,12 @@ class Retry:
         random: Callable[[], float] = random,
     ) -> None:
         """Create a scheduler that calls ``work`` to retry and ``leave`` to fail over."""
-        self.failures = 0
-        """The number of consecutive failures."""
+        self.failures = 0  # Consecutive ones.
         self.error: WaypostError | None = None
         self._work = work
         self._leave = leave
         self._random = random
-        self._since_ms = 0
-        """The time of the first of the consecutive failures, or of the last failover since then."""
+        self._since_ms = 0  # The first of those failures, or the last failover since then.
         self._timer: asyncio.TimerHandle | None = None
 
     @property

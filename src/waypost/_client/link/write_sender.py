@@ -32,8 +32,7 @@ from waypost.errors import (
 from waypost.model import Revision
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
-_HEAD_BYTES: Final = 16
-"""The number of bytes reserved for the frame header and array header in a batch."""
+_HEAD_BYTES: Final = 16  # Reserved in a batch for the frame header and the array header.
 _UNKNOWN_OUTCOME: Final = (
     "The write may still be applied, so check the current state before retrying."
 )
@@ -61,14 +60,10 @@ class WriteBatch[T]:
         self.id = batch_id
         self.body = body
         self.tags = tags
+        # An earlier attempt has ended without a definite response, because it timed out or the
+        # sender stopped. The current attempt does not count, even if it still awaits its response.
         self.may_be_applied = False
-        """Whether an earlier attempt has ended without a definite response.
-
-        That happens if the attempt times out or the sender stops. The current attempt is not
-        included, even if it still awaits its response.
-        """
-        self.sent_at = 0.0
-        """The event loop's time when the batch was first sent."""
+        self.sent_at = 0.0  # The event loop time at which the batch was first sent.
 
 
 class WriteWindow[T]:
@@ -89,8 +84,7 @@ class WriteWindow[T]:
         self._next_id = next_id
         self._waiting: list[_QueuedCommand[T]] = []
         self._in_flight: dict[int, WriteBatch[T]] = {}
-        self._made = 0
-        """The number of batches created so far, which is the ``number`` of the next batch."""
+        self._made = 0  # The batches created so far, and so the `number` of the next one.
 
     def __len__(self) -> int:
         """Return the number of unacknowledged batches."""
@@ -186,15 +180,15 @@ class WriteSender:
     """
 
     def __init__(self, channel: Channel) -> None:
+        # Called when a write fails because the session is not attached.
         self.on_unattached: Callable[[], None] = _nothing
-        """The callback to invoke when a write fails because the session is not attached."""
+
         self.retry = Retry(self._resend_refused, channel.leave)
         self._channel = channel
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
         self._connection: NodeConnection | None = None
         self._is_open = False
-        self._refused: dict[int, _Batch] = {}
-        """The batches that failed temporarily and are waiting for a retry."""
+        self._refused: dict[int, _Batch] = {}  # They failed temporarily, and wait for a retry.
         self._loop = asyncio.get_running_loop()
 
     # Submitting commands

@@ -37,16 +37,11 @@ log = SafeLogger("waypost.client")
 class AttachState(Enum):
     """The progress of attaching a session. It normally moves down this list."""
 
-    NOT_NEEDED = auto()
-    """No instance with a TTL has been registered yet, so the session has no lease."""
-    DETACHED = auto()
-    """An ATTACH request is needed. A new connection or a failed request leads back here."""
-    ATTACHING = auto()
-    """An ATTACH request with the current lease is in flight."""
-    ATTACHING_OLD_LEASE = auto()
-    """The lease was shortened while the request was in flight. The next state is DETACHED."""
-    ATTACHED = auto()
-    """The node has accepted the current lease. A shorter lease leads back to DETACHED."""
+    NOT_NEEDED = auto()  # No instance with a TTL is registered yet, so the session has no lease.
+    DETACHED = auto()  # An ATTACH request is needed, also after a new connection or a failure.
+    ATTACHING = auto()  # An ATTACH request with the current lease is in flight.
+    ATTACHING_OLD_LEASE = auto()  # The lease was shortened meanwhile. The next state is DETACHED.
+    ATTACHED = auto()  # The node has accepted the current lease. A shorter one leads to DETACHED.
 
 
 class _Lease(NamedTuple):
@@ -62,14 +57,16 @@ class SessionAttachment:
     def __init__(self, retry: Retry, on_attached: Callable[[provider_wire.Attached], None]) -> None:
         """Report failed requests to ``retry``, and pass successful responses to ``on_attached``."""
         self.session_id = secrets.token_urlsafe(16)
+        # The node's denial of an ATTACH request, until one succeeds.
         self.denial: Denied | None = None
-        """The error with which the node has denied an ATTACH request, until one succeeds."""
+
         self._retry = retry
         self._on_attached = on_attached
 
         self._lease: _Lease | None = None
+        # The ATTACH request that is in flight on the current connection, if any.
         self._request: asyncio.Future[bytes] | None = None
-        """The ATTACH request that is in flight on the current connection, if any."""
+
         self._requested_lease: _Lease | None = None
         self._is_attached = False
 
@@ -177,18 +174,16 @@ class CommandSender:
         self._loop = asyncio.get_running_loop()
         self.connection: NodeConnection | None = None
 
+        # Calls `push` again after an ATTACH request or a command has failed. This class does not
+        # see the temporary errors of a whole batch, which `_writes.retry` resends.
         self._retry = Retry(self.push, channel.leave)
-        """Calls ``push`` again after an ATTACH request or a command has failed.
 
-        The write sender has its own scheduler, ``_writes.retry``, which resends a whole batch after
-        a temporary error. This class does not see those errors.
-        """
         self.attachment = SessionAttachment(self._retry, on_attached)
         writes.on_unattached = self._on_write_needs_attachment
 
         self._sends_singly = False
+        # The latest command that was sent on its own, so that a rejection must be its fault.
         self._sent_alone: Due | None = None
-        """The latest command that was sent on its own, so that a rejection must be its fault."""
 
     # Sending commands
 

@@ -34,14 +34,12 @@ from waypost.model import Instance
 
 log = SafeLogger("waypost.client")
 
-_OTHER_LOOPBACK: Final = "127.0.0.2"
-"""A second loopback address, at which a server that is bound to 127.0.0.1 is not reachable."""
-_CONNECT_S: Final = 0.1
-"""The timeout for a connection to this machine, which the kernel accepts or refuses immediately."""
+_OTHER_LOOPBACK: Final = "127.0.0.2"  # A server that is bound to 127.0.0.1 is not reachable here.
+_CONNECT_S: Final = 0.1  # The kernel accepts or refuses a connection to this machine immediately.
+# Linux lists each address here, followed by its interface, prefix length, scope and flags.
 _IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
-"""Linux lists each address here, followed by its interface, prefix length, scope and flags."""
+# The flags of a temporary, deprecated or tentative address, from linux/if_addr.h.
 _UNSTABLE: Final = 0x61
-"""The flags of a temporary, deprecated or tentative address, from linux/if_addr.h."""
 
 
 def default_id(instance: Instance) -> str:

@@ -349,15 +349,13 @@ class RegistrationRequest:
             )
         refuse_wildcard(host)
 
-        self._name = instance.service
-        """The service's name in the program, without the default namespace."""
+        self._name = instance.service  # As in the program, without the default namespace.
         instance = validate_instance(instance)
         if id is None:
             instance = msgspec.structs.replace(instance, id=random_id(instance))
 
         self._client_loop = session.client_loop
-        self._checks = validate_checks(checks)
-        """The health checks, or None if the caller did not specify any."""
+        self._checks = validate_checks(checks)  # None if the caller did not specify any.
         # Validate the checks now, so that errors are raised here and not in the background.
         complete_checks(self._checks or (), instance)
         self._health: Health = health
@@ -365,19 +363,17 @@ class RegistrationRequest:
         # Never register a permanent instance (one without a TTL) in the background. Programs often
         # exit right after registering such an instance, and a pending registration would then be
         # lost.
-        self._allows_background = wait is None and self._ttl_ms != 0
-        """Whether an unreachable registry leaves the registration pending instead of failing it."""
-        self._wait_s = wait or 0.0
-        """How many seconds to wait for the registry if it is unreachable.
 
-        With 0, the wait ends as soon as the channel gives up, or after the client's timeout.
-        """
+        # Whether an unreachable registry leaves the registration pending instead of failing it.
+        self._allows_background = wait is None and self._ttl_ms != 0
+        # How long to wait for an unreachable registry. With 0, the wait ends as soon as the channel
+        # gives up, or after the client's timeout.
+        self._wait_s = wait or 0.0
 
         self._session = session
         self._instance = instance
         self._has_default_id = id is None
-        self._desired: DesiredInstance | None = None
-        """The desired state of the instance, once it has been added to the session."""
+        self._desired: DesiredInstance | None = None  # None until it has been added to the session.
 
     def go_on_from(self, instance_id: str, incarnation: int) -> None:
         """Reuse the instance id and incarnation number of another worker process.

@@ -39,30 +39,25 @@ from waypost.model import Health, Instance, InstanceId, ServiceName
 
 log = SafeLogger("waypost.client")
 
+# The delays before each attempt to verify that the registry can connect to a new instance. There
+# are two attempts, because many programs register just before they start listening.
 VERIFY_AFTER_S: Final = (0.2, 2.0)
-"""The delays before each attempt to verify that the registry can connect to a new instance.
 
-There are two attempts, because many programs register just before they start listening.
-"""
+# How long to skip these attempts after the node has reported that it cannot run a test. A node
+# limits its tests per second.
 VERIFY_PAUSE_S: Final = 1.0
-"""How long to skip these attempts after the node has reported that it cannot run a test.
 
-A node limits the number of its tests per second.
-"""
+# Part of the error with which a node refuses to test an address other than the one it sees.
 _SEEN_ELSEWHERE: Final = "for a registration from"
-"""Part of the error with which a node refuses to test an address other than the one it sees."""
 
+# How long to wait on exit for the registry to acknowledge a deregistration. A short wait is enough,
+# because the registry evicts an instance whose port is closed.
 GOODBYE_S: Final = 1.0
-"""How long to wait for the registry to acknowledge a deregistration on exit.
 
-A short wait is enough, because the registry evicts an instance whose port is closed.
-"""
+# After the registry restarts, a client has only one TTL to reconnect before its session expires. At
+# least this many attempts must fit into that time, in case one fails.
 ATTEMPTS_PER_LEASE: Final = 3
-"""The minimum number of reconnection attempts within one session TTL.
 
-After the registry restarts, a client has only one TTL to reconnect before its session expires.
-Several attempts must fit into that time, in case one fails.
-"""
 _WAITING_DRAINS_MAX: Final = wire.TASKS_MAX // 2  # Other requests must not queue behind drains.
 
 
@@ -80,13 +75,11 @@ class ClientSession:
         timeout_s: float,
         registers: bool = True,
     ) -> None:
-        self.registers = registers
-        """False if registration is switched off. Instances then exist only in this client."""
+        self.registers = registers  # If False, instances exist only in this client.
         self.client_loop = client_loop
         self.channel = channel
         self.namespace = views.namespace
-        self.timeout_s = timeout_s
-        """The default time to wait for an acknowledgment."""
+        self.timeout_s = timeout_s  # The default time to wait for an acknowledgment.
         self.desired_state = DesiredState()
 
         self._requests = requests

@@ -7,11 +7,10 @@ from typing import Final
 from waypost.errors import Rejected
 
 _SERVER_MODULES: Final = ("httptools", "jwt")  # uvloop is optional.
-_INTEGRATION_EXTRAS: Final = ("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3")
-"""The integrations whose libraries are installed by an extra, such as ``waypost[httpx]``.
 
-Any other integration is named after its library, so the error suggests ``pip install NAME``.
-"""
+# The integrations whose libraries are installed by an extra, such as `waypost[httpx]`. Any other
+# integration is named after its library, so the error suggests `pip install NAME`.
+_INTEGRATION_EXTRAS: Final = ("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3")
 
 
 def server_problem() -> str:

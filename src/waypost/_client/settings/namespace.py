@@ -40,20 +40,15 @@ from waypost.model import (
     written_name,
 )
 
-CREDENTIALS_MAX: Final = 256
-"""The number of credentials in a file. Rotations add entries, so the oldest ones are dropped."""
+CREDENTIALS_MAX: Final = 256  # Per file. Rotations add entries, so the oldest ones are dropped.
 
 log = SafeLogger("waypost.client")
 
-UNKNOWN: Final = "?"
-"""The placeholder for a namespace that the client has yet to learn. No real one has this name."""
+UNKNOWN: Final = "?"  # For a namespace that the client has yet to learn. No real one has this name.
 
+# Before the first connection, "identity" only means that no argument or variable has chosen a
+# namespace. That connection changes the source to "connection string" if the string has one.
 NamespaceSource = Literal["argument", "variable", "connection string", "identity"]
-"""Where a namespace comes from.
-
-Before the first connection, "identity" only means that no argument or variable has chosen one. That
-connection changes the source to "connection string" if the string turns out to have a namespace.
-"""
 
 
 class _Content(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -79,12 +74,10 @@ class RememberedNames:
 
     def __init__(self, path: Path | None) -> None:
         self._path = path
+        # The facts from the latest handshake. They include only this client's credential.
         self._latest: _Content | None = None
-        """The facts from the latest handshake. They include only this client's credential."""
-        self._written: _Content | None = None
-        """The value of ``_latest`` that was last merged into the file."""
-        self.only_site = DEFAULT_SITE
-        """The name of the local site, or "" if it has linked sites."""
+        self._written: _Content | None = None  # The `_latest` that was last merged into the file.
+        self.only_site = DEFAULT_SITE  # The name of the local site, or "" if it has linked sites.
 
     def recall(self, registry: ConnectionString | None) -> str | None:
         """Load ``only_site`` from the file, and return the default namespace of a credential.
@@ -200,18 +193,17 @@ class DefaultNamespace:
     ) -> None:
         """Start with a namespace, or with None to use that of the identity."""
         self.source: NamespaceSource = source
-        self.is_final = False
-        """Whether the client has connected, so that no name can change any more."""
+        self.is_final = False  # The client has connected, so no name can change any more.
+        # They run on the client loop at the first connection.
         self.on_final: list[Callable[[], None]] = []
-        """Callbacks that run on the client loop at the first connection."""
+
         self._remembered = remembered
+        # The changed namespace that the last warning was about, so that it is logged only once.
         self._ignored = ""
-        """The changed namespace that the last warning was about, so that it is logged only once."""
 
         # Call ``recall`` even if a namespace was given, because it also loads the name of the site.
         recalled = remembered.recall(registry)
-        self.name = UNKNOWN
-        """The namespace, "" for none, or ``UNKNOWN``."""
+        self.name = UNKNOWN  # The namespace, "" for none, or `UNKNOWN`.
         if name is not None:
             self.name = name
         elif recalled is not None:

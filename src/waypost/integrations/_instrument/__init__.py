@@ -17,10 +17,9 @@ lazy from waypost._client.lifecycle.observer import stop_signal
 lazy from waypost.integrations._options import HookOptions, conceal_registry, validate_hook_options
 lazy from waypost.model import validate_service
 
-_name: str | None = None
-"""The first service name that was passed. A later call cannot change it."""
+_name: str | None = None  # The first service name that was passed. A later call cannot change it.
+# Those of all calls so far. The patches read them when a server starts.
 _options: dict[str, Any] = {}
-"""The options of all calls so far. The patches read them when a server starts."""
 
 
 def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:

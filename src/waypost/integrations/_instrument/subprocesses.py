@@ -16,8 +16,7 @@ from waypost._base.connection_files import (
     retain_connection_file,
 )
 
-_CLOSE_FDS_INDEX: Final = 7
-"""The position of ``close_fds`` in a call of ``Popen``. ``env`` and ``pass_fds`` come later."""
+_CLOSE_FDS_INDEX: Final = 7  # In a call of `Popen`. `env` and `pass_fds` come later.
 
 
 def install(module: Any) -> None:

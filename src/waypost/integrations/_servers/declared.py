@@ -32,15 +32,12 @@ from waypost.integrations._servers.hooking import (
 )
 lazy from waypost.integrations._servers.uwsgi import closes_without_notice, observe_uwsgi
 
-_UNKNOWN_LIBRARY: Final = ""
-"""The name that an observer reports for the library of a server that has no patch."""
-_FIRST_PAUSE_S: Final = 0.1
-"""The pause before the first look at the hook's port."""
-_PAUSE_GROWTH: Final = 1.1
-"""The factor by which each further pause is longer, because a script may never serve."""
+_UNKNOWN_LIBRARY: Final = ""  # An observer reports this for a server that has no patch.
+_FIRST_PAUSE_S: Final = 0.1  # Before the first look at the hook's port.
+_PAUSE_GROWTH: Final = 1.1  # Each pause is longer, because a script may never serve.
 _PAUSE_S_MAX: Final = 2.0
+# After this many looks, a process counts as a script. They outlast any start of a server.
 _WARNING_LOOKS: Final = 8
-"""The number of looks before a process counts as a script. They outlast any start of a server."""
 
 
 def declare(name: str, options: HookOptions) -> AppHook:

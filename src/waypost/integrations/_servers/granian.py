@@ -29,6 +29,7 @@ from waypost.integrations._servers.hooking import (
     wrap,
 )
 
+# Those of granian 3.
 _FACTORIES: Final = {
     "granian.asgi.impl": (
         "AsyncIOLifespanProtocol",
@@ -38,9 +39,9 @@ _FACTORIES: Final = {
     ),
     "granian.wsgi.impl": ("ThreadingWSGIApp", "GeventWSGIApp"),
 }
-"""The factories of granian 3."""
+
+# Those of granian 2, which each of its server modules imports.
 _OLD_FACTORIES: Final = ("LifespanProtocol", "_asgi_call_wrap", "_wsgi_call_wrap")
-"""The factories of granian 2, which each of its server modules imports."""
 
 
 def install(module: Any) -> None:
@@ -87,10 +88,10 @@ class _Application:
 
 
 _lock: Final = threading.Lock()
+# The observed applications, by the id of the original application.
 _applications: Final[dict[int, _Application]] = {}
-"""The observed applications, by the id of the original application."""
+# The application that `_call_factory` saw last, to which the worker's socket belongs.
 _current: Final = ContextVar[_Application | None]("granian", default=None)
-"""The application that ``_call_factory`` saw last, to which the worker's socket belongs."""
 
 
 def _call_factory(factory: str, wrapped: Any, _: Any, args: Any, kwargs: Any) -> Any:

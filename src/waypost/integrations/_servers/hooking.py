@@ -20,9 +20,9 @@ from waypost._client.lifecycle.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
 
-declared_hooks: Final[list[Hook]] = []
-"""The declared hooks of all HTTP applications in this process, oldest first."""
+declared_hooks: Final[list[Hook]] = []  # Of all HTTP applications in this process, oldest first.
 
+# Modules that start an application for a test, in some cases on a real port.
 _TEST_CLIENTS: Final = (
     "aiohttp.test_utils",
     "asgi_lifespan",
@@ -34,7 +34,6 @@ _TEST_CLIENTS: Final = (
     "sanic_testing",
     "starlette.testclient",
 )
-"""Modules that start an application for a test, in some cases on a real port."""
 
 
 class HookedApp(NamedTuple):

@@ -23,12 +23,11 @@ from waypost.integrations._servers.hooking import ObservedRun, addresses_of, ann
 
 class _Server(NamedTuple):
     observed: ObservedRun
-    addresses: list[Listening]
-    """The addresses of the sockets, or an empty list until they have been created."""
+    addresses: list[Listening]  # Empty until the sockets have been created.
 
 
+# The server of the current task.
 _current: Final = ContextVar[_Server | None]("hypercorn", default=None)
-"""The server of the current task."""
 
 
 def install(module: Any) -> None:

@@ -30,17 +30,16 @@ from waypost.integrations._servers.hooking import (
 # The priorities that place a listener before or after those of the application
 _FIRST_AT_START: Final = 1_000_000
 _LAST_AT_START: Final = -_FIRST_AT_START
+# Sanic reverses the order at shutdown. The drain must precede the application's cleanup.
 _FIRST_AT_STOP: Final = _LAST_AT_START
-"""Sanic reverses the order at shutdown. The drain must precede the application's cleanup."""
 
+# The states of a worker that has not finished its startup.
 _STARTING: Final = (None, "IDLE", "STARTING", "STARTED")
-"""The states of a worker that has not finished its startup."""
-_MANAGER_S: Final = 0.2
-"""Twice the interval at which the manager looks at the states of its workers."""
+_MANAGER_S: Final = 0.2  # Twice the interval at which the manager looks at its workers' states.
 
 _observers: Final[dict[Hook, Observer]] = {}
+# By hook, and by the id of Sanic's request object.
 _running: Final[dict[tuple[Hook, int], MeasuredRequest]] = {}
-"""The requests in progress, by hook and by the id of Sanic's request object."""
 
 
 def add_listeners(app: Any, hook: Hook) -> None:
@@ -80,8 +79,7 @@ class _Startup:
 
     def __init__(self, app: Any) -> None:
         self._app = app
-        self._last_starting_s = monotonic()
-        """The latest time at which a worker was still starting."""
+        self._last_starting_s = monotonic()  # The latest time at which a worker was still starting.
 
     def is_finished(self) -> bool:
         """Poll the workers, and return True if none has been starting for ``_MANAGER_S``."""

@@ -23,17 +23,16 @@ from waypost._client.lifecycle.sockets import Listening
 from waypost._client.lifecycle.stop_signal import c_handler, set_c_handler
 from waypost.integrations._servers.hooking import name_of_socket
 
+# The options with which the workers accept HTTP connections themselves.
 _HTTP_SOCKETS: Final = ("http-socket", "http11-socket", "https-socket")
-"""The options with which the workers accept HTTP connections themselves."""
+# The options with which a separate process accepts HTTP connections and forwards the requests.
 _HTTP_ROUTERS: Final = ("http", "https")
-"""The options with which a separate process accepts HTTP connections and forwards the requests."""
+# The uWSGI hook that makes the master wait for its workers before it kills its HTTP router.
 _GRACEFUL_STOP: Final = "unix_signal:15 gracefully_kill_them_all"
-"""The uWSGI hook that makes the master wait for its workers before it kills its HTTP router."""
-_GRACE_S: Final = 10.0
-"""How long the instance stays registered, as a suspect, while the server has no worker.
 
-uWSGI replaces workers only after they have exited, and may pause for seconds before it does.
-"""
+# How long the instance stays registered, as a suspect, while the server has no worker. uWSGI
+# replaces workers only after they have exited, and may pause for seconds before it does.
+_GRACE_S: Final = 10.0
 
 
 def observe_uwsgi(uwsgi: Any, hook: Hook) -> None:

@@ -27,11 +27,9 @@ from waypost._client.calls.route import Route
 from waypost._client.calls.router import CallRouter
 from waypost.integrations._urllib.responses import ReportingResponse, begin_response
 
+# A function `(request, uses_tls)` that has urllib send a request, and returns the response. Instead
+# of connecting to the URL's host, it gets its connection from `request.waypost_connect`.
 UrllibOpen = Callable[[Any, bool], Any]
-"""A function ``(request, uses_tls)`` that has urllib send a request, and returns the response.
-
-Instead of connecting to the URL's host, it gets its connection from ``request.waypost_connect``.
-"""
 
 
 def open_by_name(router: CallRouter, request: Any, urllib_open: UrllibOpen) -> Any:

@@ -59,8 +59,8 @@ class Failure(NamedTuple):
     error: Exception
 
 
+# The task's last request and its connection error, until the task's next request to a service.
 last_failure: Final = ContextVar[Failure | None]("failed", default=None)
-"""The task's last request and its connection error, until the task's next request to a service."""
 
 
 def _prevent_repeat(request: ClientRequest, error: Exception) -> None:

@@ -49,8 +49,7 @@ class ConnectionGroup:
         self.target = target_of(instance.service, instance.host, instance.port)
         self.reuse = reuse_of(destination.host, destination.port)
         self.is_closed = False
-        self.connections: dict[Any, Connection] = {}
-        """The latest ``Connection`` of each protocol."""
+        self.connections: dict[Any, Connection] = {}  # The latest one of each protocol.
 
     def is_busy(self) -> bool:
         # aiohttp sets ``Connection.protocol`` to None when a request releases its connection.
@@ -79,14 +78,11 @@ class ConnectionState(msgspec.Struct):
     """The instance and the latest response of a connection. It is ``protocol.waypost_state``."""
 
     group: ConnectionGroup
-    instances: ServicePool
-    """The current instances of the service."""
+    instances: ServicePool  # The current instances of the service.
     endpoint: TrackedEndpoint
-    responded_s: float = inf
-    """The time of the latest response, or infinity if there has been none."""
+    responded_s: float = inf  # The time of the latest response, or infinity if there has been none.
     was_chunked: bool = False
-    chunked_content_type: str = ""
-    """The content type of the latest chunked response."""
+    chunked_content_type: str = ""  # Of the latest chunked response.
 
     def has_instance_left(self) -> bool:
         return self.instances.find(self.endpoint.id) is not self.endpoint
@@ -128,13 +124,10 @@ class Attempt(msgspec.Struct):
     call: AsyncCall[Any]
     endpoint: TrackedEndpoint
     url: URL
-    group: ConnectionGroup
-    """The instance's group at the start of the attempt. It may be closed and replaced later."""
-    timer: asyncio.Timeout | None = None
-    """The time limit for the start of the response, if the attempt has one."""
+    group: ConnectionGroup  # As of the start of the attempt. It may be closed and replaced later.
+    timer: asyncio.Timeout | None = None  # Limits the wait for the start of the response.
     has_requested_connection: bool = False
-    connection_state: ConnectionState | None = None
-    """The state of the connection, once the attempt has one."""
+    connection_state: ConnectionState | None = None  # None until the attempt has a connection.
 
     def restart_timer(self) -> None:
         """Make the attempt's time limit count from now."""
@@ -152,8 +145,8 @@ class Connector:
         # ``InstancePools`` keeps an object for each instance, and reports the unused ones. Its own
         # test for a busy instance would also count calls that only wait in the connector's queue.
         self.groups = InstancePools(ConnectionGroup, is_busy=ConnectionGroup.is_busy)
+        # The two arguments and the result of the latest call of `_with_connect_limit`.
         self._timeout_cache: tuple[object, float, object] = None, inf, None
-        """The two arguments and the result of the latest call of ``_with_connect_limit``."""
 
     @classmethod
     def install(cls, connector: Any) -> Self:

@@ -22,10 +22,10 @@ from waypost._client.consumer.spares import (
     frames_of,
 )
 
-_FULL_BYTES: Final = 64 << 10
-"""The unsent output above which the protocol must pause, as in asyncio."""
+_FULL_BYTES: Final = 64 << 10  # With more unsent output, the protocol must pause, as in asyncio.
+# After this many reads of one frame, the loop's other connections get a turn.
 _READS_MAX: Final = 16
-"""The reads of one frame after which the other connections of the loop get their turn."""
+
 _WOULD_BLOCK: Final = ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
@@ -81,8 +81,7 @@ class UseTransport(asyncio.Transport):
         self._protocol = protocol
         self._loop = asyncio.get_running_loop()
         self._descriptor = sock.fileno()
-        self._output = deque[memoryview]()
-        """The frames that the socket has yet to take."""
+        self._output = deque[memoryview]()  # The frames that the socket has yet to take.
         self._output_bytes = 0
         self._is_closing = False
         self._is_full = False

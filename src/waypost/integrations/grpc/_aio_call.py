@@ -26,8 +26,8 @@ from waypost.integrations.grpc._call import GrpcCall, StreamOrFuture
 from waypost.integrations.grpc._internals import CONNECTING
 from waypost.integrations.grpc._named_channel import STATE_POLL_S, NamedMethod
 
+# The details that tell a caller's own cancellation from a server's, which has the same code.
 _LOCAL_CANCELLATIONS = ("Locally cancelled by application!", "Cancelled upon garbage collection!")
-"""The details that tell a caller's own cancellation from a server's, which has the same code."""
 
 
 class AioGrpcCall(GrpcCall, AsyncCall[Any]):
@@ -302,8 +302,8 @@ class DeferredStream(DeferredCall):
     def __init__(
         self, method: NamedMethod, request: Any, timeout_s: float | None, options: dict[str, Any]
     ) -> None:
+        # gRPC's own call object, once an instance has been picked.
         self._opened: asyncio.Future[Any] = asyncio.Future()
-        """gRPC's own call object, once an instance has been picked."""
         # gRPC cancels a call that is garbage collected, unless the call is consuming an iterator of
         # requests. ``__del__`` does the same. There is no iterator if the method takes a single
         # request, or if the caller passes none and sends its requests with ``write``.

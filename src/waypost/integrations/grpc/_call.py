@@ -29,17 +29,15 @@ from waypost._client.consumer.service import StartedCall
 from waypost.integrations.grpc._internals import is_connecting, is_disconnected
 from waypost.integrations.grpc._named_channel import NamedMethod
 
+# The beginnings of the details with which gRPC reports that it could not connect.
 _NOT_CONNECTED: Final = ("failed to connect", "errors resolving")
-"""The beginnings of the details with which gRPC reports that it could not connect."""
 
+# Details with which gRPC reports a broken connection, which has no status code of its own.
 _BROKEN: Final = re.compile("Socket closed|Connection reset|Broken pipe|Stream removed")
-"""Details with which gRPC reports a broken connection, which has no status code of its own."""
 
+# How long a stream waits for its connection if there is no other instance to try. That is enough to
+# notice a refused connection, and does not block the caller for long.
 _REFUSAL_S: Final = 0.25
-"""How long a stream waits for its connection if there is no other instance to try.
-
-The wait is long enough to notice a refused connection, and does not block the caller for long.
-"""
 
 
 def _pushback_in(trailers: Any) -> object:
@@ -54,8 +52,8 @@ class GrpcCall(BalancedCall[Any]):
     """One invocation of an RPC method. A stream or a future is run by a ``StreamOrFuture``."""
 
     is_grpc = True
+    # The latest error whose request is known not to have reached a servicer.
     _unsent_error: Exception | None = None
-    """The latest error whose request is known not to have reached a servicer."""
 
     def __init__(
         self,
@@ -222,10 +220,9 @@ class StreamOrFuture:
     """
 
     _attempt: StartedCall | None = None
-    _unreachable: TrackedEndpoint | None = None
-    """The latest instance whose connection has failed."""
+    _unreachable: TrackedEndpoint | None = None  # The latest instance whose connection has failed.
+    # Every instance failed to connect, so the call is opened only to get gRPC's error.
     _has_given_up = False
-    """Whether every instance failed to connect, so the call is opened only to get gRPC's error."""
 
     def __init__(self, call: GrpcCall) -> None:
         self._call = call

@@ -15,8 +15,8 @@ lazy from waypost.integrations.grpc._named_channel import has_chosen_proxy
 lazy from waypost.integrations.grpc._sync_channel import SyncChannel
 lazy from waypost.integrations.grpc.aio import _AioChannel  # pyright: ignore[reportPrivateUsage]
 
+# The parameters of an asyncio `Channel`. A blocking one lacks `interceptors`.
 _PARAMETERS: Final = "target", "options", "credentials", "compression", "interceptors"
-"""The parameters of an asyncio ``Channel``. A blocking one lacks ``interceptors``."""
 
 
 def install(module: Any, registry: Any) -> None:

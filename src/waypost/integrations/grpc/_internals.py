@@ -16,8 +16,8 @@ _CORE_FAILED: Final = grpc.ChannelConnectivity.TRANSIENT_FAILURE.value[0]
 # The two values for the argument of the core's ``check_connectivity_state``.
 _ONLY_READ: Final = False
 _TRY_TO_CONNECT: Final = True
+# The longest wait in gRPC's core, which cannot be interrupted by Ctrl-C or the caller's limit.
 _WATCH_S: Final = 0.05
-"""The longest wait in gRPC's core, which cannot be interrupted by Ctrl-C or the caller's limit."""
 
 
 def _attribute_of_inner(channel: object) -> str | None:

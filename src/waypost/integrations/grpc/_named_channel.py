@@ -28,14 +28,11 @@ from waypost._client.consumer.service import LiveService
 from waypost.integrations.grpc._internals import layers_of
 from waypost.model import Instance, dotted_name, validate_service
 
+# While waiting for an instance. A poll only reads memory, so it is cheap.
 STATE_POLL_S: Final = 0.05
-"""The polling interval while waiting for an instance to become available.
 
-Each poll only reads local memory, so frequent polling is cheap.
-"""
 Options = Sequence[tuple[str, Any]]
-_PORT: Final = GrpcPort()
-"""Asks ``destination_of`` for the port on which an instance serves gRPC."""
+_PORT: Final = GrpcPort()  # Asks `destination_of` for the port on which an instance serves gRPC.
 _USER_AGENT: Final = "grpc.secondary_user_agent"
 _BASE_OPTIONS: Final = {
     # Don't use gRPC's global subchannel pool. An instance that restarts at the same address would
@@ -72,8 +69,8 @@ class SubChannel:
     def __init__(self, channel: Any) -> None:
         # Remove the wrappers that tracers have added. They wrap the service's channel instead.
         self.channel = layers_of(channel)[-1]
+        # For each method path, the latest `NamedMethod` and gRPC's callable for it.
         self.methods: dict[object, Any] = {}
-        """For each method path, the latest ``NamedMethod`` and gRPC's callable for it."""
 
 
 class NamedChannel:

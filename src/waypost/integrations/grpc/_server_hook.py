@@ -28,33 +28,27 @@ from waypost._client.lifecycle.sockets import Listening, own_listener
 from waypost._client.lifecycle.target_check import REJECTION, rejected_target
 from waypost.integrations.grpc._internals import handlers_of
 
+# The trailer with an ORCA load report as text. gRPC's built-in balancers read the binary ("-bin")
+# trailer. The text is sent as well, because Python clients cannot access the binary trailer.
 ORCA_KEY: Final = "endpoint-load-metrics"
-"""The name of the gRPC trailer that carries an ORCA load report in text format.
 
-gRPC's built-in balancers read the binary ("-bin") trailer. The text trailer is sent as well,
-because Python clients cannot access the binary trailer.
-"""
+# An `OrcaLoadReport` protobuf message with fields 1, 6 and 7, each a one-byte tag and a double.
 _ORCA: Final = struct.Struct("<BdBdBd")
-"""The binary layout of an ``OrcaLoadReport`` protobuf message with fields 1, 6 and 7.
 
-Each field is encoded as a one-byte tag followed by a double.
-"""
 _CPU_TAG: Final = 0x09
 _CALLS_TAG: Final = 0x31
 _ERRORS_TAG: Final = 0x39
 
+# A synchronous server reports a missing deadline as a time beyond any that a call can state.
 _DEADLINE_S_MAX: Final = 1e12
-"""A synchronous server reports a missing deadline as a time beyond any that a call can state."""
+
 _FAILURES: Final = {code: code.name for code in grpc.StatusCode if code is not grpc.StatusCode.OK}
 
-_TARGET_PREFIX: Final = f"{TARGET_HEADER}/"
-"""The text in a user agent that precedes the target of the call."""
+_TARGET_PREFIX: Final = f"{TARGET_HEADER}/"  # Precedes the target of the call in a user agent.
 
+# The time for the calls that remain after the drain. Together with the default drain of 25 s, it
+# fits into the 30 s that Kubernetes allows for a stop.
 STOP_GRACE_S: Final = 2.0
-"""The time for the calls that remain after the drain.
-
-Together with the default drain of 25 s, it fits into the 30 s that Kubernetes allows for a stop.
-"""
 
 
 class _Totals(NamedTuple):
@@ -72,8 +66,9 @@ class CallMeter(LoadMeter):
     def __init__(self, *, adds_orca: bool) -> None:
         super().__init__()
         self._adds_orca = adds_orca
+        # The totals at the time when `_trailers` was last computed.
         self._before = _Totals(monotonic(), process_time(), completed=0, failed=0)
-        """The totals at the time when ``_trailers`` was last computed."""
+
         self._trailers: tuple[tuple[str, str | bytes], ...] = ()
 
     def measured(self, name: str, handler: Any) -> Any:

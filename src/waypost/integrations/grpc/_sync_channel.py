@@ -31,8 +31,8 @@ from waypost.integrations.grpc._named_channel import (
 )
 
 _OnState = Callable[[grpc.ChannelConnectivity], None]
+# A caller may pass these by position, after `metadata`.
 _POSITIONAL_OPTIONS: Final = ("credentials", "wait_for_ready", "compression")
-"""The options that a caller may pass by position, after ``metadata``."""
 
 
 def channel(
@@ -146,8 +146,7 @@ class _SyncGrpcCall(GrpcCall, SyncCall[Any]):
     ``start``, and are not retried once they are open.
     """
 
-    with_call = False
-    """Whether to return gRPC's call object together with the response."""
+    with_call = False  # Whether to return gRPC's call object together with the response.
 
     def send(self, endpoint: TrackedEndpoint) -> Any:
         if channel := self.channel_to_connect(endpoint):

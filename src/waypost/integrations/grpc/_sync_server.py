@@ -19,8 +19,7 @@ from waypost.integrations.grpc._server_hook import (
     observe,
 )
 
-_SIGNAL_POLL_S: Final = 0.1
-"""How often to check for a signal, because signals do not interrupt ``wait_for_termination``."""
+_SIGNAL_POLL_S: Final = 0.1  # Signals do not interrupt `wait_for_termination`.
 
 
 def serve(

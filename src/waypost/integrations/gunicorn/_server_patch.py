@@ -30,10 +30,10 @@ from waypost.integrations._servers.hooking import ObservedRun, addresses_of, ann
 lazy from waypost._client.lifecycle.election import EmbeddedRegistrar
 lazy from waypost._client.lifecycle.workers import SoleWorker
 
+# Holds the current announcement of the server's addresses to `waypost run`.
 _announcement: Final = ExitStack()
-"""Holds the current announcement of the server's addresses to ``waypost run``."""
+# The version of each service in `automatic` when the application was last loaded.
 _loaded_versions: Final[dict[str, str]] = {}
-"""The version of each service in ``automatic`` when the application was last loaded."""
 
 
 def install(module: Any) -> None:

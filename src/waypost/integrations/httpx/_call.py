@@ -25,11 +25,7 @@ from waypost._client.calls.router import CallRouter
 from waypost.integrations.httpx._connections import InstanceTransport, lookup_limit_s
 from waypost.integrations.httpx._library import AsyncNetworkStream, HttpxLibrary, SyncNetworkStream
 
-READ_AHEAD_BYTES: Final = 1 << 20
-"""The maximum size of a response body that is read eagerly.
-
-Larger bodies are streamed to limit memory use.
-"""
+READ_AHEAD_BYTES: Final = 1 << 20  # A larger response body is streamed, to limit memory use.
 _TIMEOUT_PHASES: Final = ("connect", "read", "write", "pool")
 
 
@@ -38,8 +34,7 @@ class TransportState(msgspec.Struct, frozen=True):
 
     library: HttpxLibrary
     router: CallRouter
-    pools: InstancePools[Any]
-    """An ``InstanceTransport`` for each instance, which holds the connections to it."""
+    pools: InstancePools[Any]  # An `InstanceTransport` for each instance, with its connections.
 
 
 def classify_httpx_error(library: Any, error: Exception) -> Outcome:

@@ -25,8 +25,8 @@ lazy from waypost.integrations.httpx._deferred_context import DeferredContext
 lazy from waypost.integrations.httpx._transports import transport_over
 
 _POOL_OPTIONS: Final = "http1", "http2", "uds", "local_address", "retries", "socket_options"
+# httpcore's pool stores these options and limits in attributes with a leading underscore.
 _POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive_expiry"
-"""httpcore's pool stores these options and limits in attributes with a leading underscore."""
 
 
 def install(module: Any, registry: Any) -> None:

@@ -31,28 +31,23 @@ from waypost.integrations.httpx._internals import can_make_streams, stream_of, w
 from waypost.integrations.httpx._library import as_stream_of
 from waypost.model import Instance
 
+# The instance that the current request goes to, or None if the request may use old connections. It
+# is a context variable because httpcore does not pass the request to `get_extra_info`.
 endpoint_to_check: Final = ContextVar[TrackedEndpoint | None]("checked", default=None)
-"""The instance that the current request goes to, or None if the request may use old connections.
 
-It is a context variable because httpcore does not pass the request to ``get_extra_info``.
-"""
-
+# How soon after a chunked response a lost request is blamed on the reuse of its connection. httpx
+# does not report which connection failed, so the time is the only evidence. After this time, httpx
+# would have noticed that the connection was closed, and would not have reused it.
 _BLAME_REUSE_S: Final = 1.0
-"""How soon after a chunked response a lost request is blamed on the reuse of its connection.
 
-httpx does not report which connection failed, so the time is the only evidence. After this time,
-httpx would have noticed that the connection was closed, and would not have reused it.
-"""
-
+# The time limit for the current attempt's name lookup, or None for no limit. `AsyncHttpxCall.send`
+# sets it for `_AsyncResolvingBackend`, which does not get the request.
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
-"""The time limit for the current attempt's name lookup, or None for no limit.
 
-``AsyncHttpxCall.send`` sets it for ``_AsyncResolvingBackend``, which does not get the request.
-"""
+# The consequence that a warning names if the library's network backend cannot be replaced.
 _WITHOUT_BACKEND: Final = (
     "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
 )
-"""The consequence that a warning names if the library's network backend cannot be replaced."""
 
 
 def _record_response_time(response: Any) -> Any:
@@ -77,8 +72,7 @@ class _ExtraInfo:
     ``_record_response_time`` installs this object after a connection's first response.
     """
 
-    responded_s = inf
-    """The time of the latest response on the connection."""
+    responded_s = inf  # The time of the latest response on the connection.
 
     def __init__(self, method: Any) -> None:
         # Store the bound method as its function and a weak reference to its stream. A reference

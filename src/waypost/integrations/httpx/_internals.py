@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from waypost.integrations._library_changes import warn_of_missing
 
+# The request extension with the origin that has redirected to the request.
 REDIRECTED_BY: Final = "waypost_redirected_by"
-"""The request extension with the origin that has redirected to the request."""
 
 
 @cache

@@ -77,10 +77,9 @@ class _AnyTransport:
     """
 
     _library: ClassVar[HttpxLibrary]
-    _class_prefix: ClassVar[str]
-    """The prefix of the library's class names, either "" or "Async"."""
+    _class_prefix: ClassVar[str]  # Of the library's class names, either "" or "Async".
+    # `transport_over` sets this in place of the library's `HTTPTransport`.
     _make_transport: Callable[..., Any] | None = None
-    """The factory that ``transport_over`` sets in place of the library's ``HTTPTransport``."""
 
     def __init_subclass__(cls, library: Any = None) -> None:
         # A subclass chooses its library with a keyword, as in ``class T(..., library=httpx)``.

@@ -6,10 +6,10 @@ An adapter sees neither the session nor the responses of the session's other ada
 from functools import cache, wraps
 from typing import Any, Final
 
+# The attribute of a request with the URL whose response has redirected to it.
 REDIRECTED_BY: Final = "waypost_redirected_by"
-"""The attribute of a request with the URL whose response has redirected to it."""
+# The attribute of a request with `session.proxies`, which the environment can override.
 SESSION_PROXIES: Final = "waypost_session_proxies"
-"""The attribute of a request with ``session.proxies``, which the environment can override."""
 
 
 @cache

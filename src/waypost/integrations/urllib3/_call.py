@@ -29,34 +29,28 @@ from waypost._client.calls.request import HeaderItems, bytes_of
 from waypost._client.calls.route import Route
 from waypost._client.calls.router import CallRouter
 
+# These can be sent again, unlike a file or generator.
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
-"""The types of request bodies that can be sent again, unlike a file or a generator."""
 
 
 class Attempt(msgspec.Struct, frozen=True):
     """The settings for sending a request to one instance."""
 
-    call_id: int = 0
-    """Identifies the call in ``mark_unsent`` and ``_is_unsent``."""
+    call_id: int = 0  # Identifies the call in `mark_unsent` and `_is_unsent`.
+    # The time limit for opening the connection. urllib3's connect timeout cannot carry this short
+    # limit, because urllib3 also applies that timeout while it sends the request body.
     connect_s: float = inf
-    """The time limit for opening the connection.
-
-    urllib3's connect timeout cannot carry this short limit, because urllib3 also applies that
-    timeout while it sends the request body.
-    """
-    target: str = ""
-    """The value of the header that tells the server which instance the request is meant for."""
+    target: str = ""  # The header value that tells the server which instance the request is for.
+    # The instance that is being called if the call avoids long-idle connections, or else None.
     endpoint_for_age_check: TrackedEndpoint | None = None
-    """The instance that is being called if the call avoids long-idle connections, or else None."""
-    is_limited: bool = False
-    """Whether the attempt has its own time limit, which ends with the response headers."""
+    is_limited: bool = False  # The attempt has its own time limit, which ends with the headers.
+    # The caller's own read timeout, which applies again after the response headers.
     body_timeout_s: float | None = None
-    """The caller's own read timeout, which applies again after the headers."""
 
 
 current_attempt: Final = ContextVar("waypost_attempt", default=Attempt())  # noqa: B039 (frozen)
+# The attribute of an exception in which `mark_unsent` stores the id of the call.
 _UNSENT: Final = "waypost_unsent_by"
-"""The attribute of an exception in which ``mark_unsent`` stores the id of the call."""
 
 
 def mark_unsent(error: Exception, call_id: int) -> None:
@@ -95,8 +89,7 @@ class _FollowedResponse(HTTPResponse):
     """A response that reports each read, and each way of closing it, to ``open_body``."""
 
     open_body: OpenBody
-    _reading_thread: int | None = None
-    """The id of the thread that is inside a read, or None."""
+    _reading_thread: int | None = None  # The id of the thread that is inside a read, if any.
 
     def _read_and_report(self, read: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         self._reading_thread = get_ident()

@@ -30,6 +30,7 @@ from waypost.integrations.urllib3._connections import InstanceConnection
 from waypost.integrations.urllib3._internals import PlainConnection, RedirectedPool
 from waypost.integrations.urllib3._pool import NamedPool
 
+# In the order in which a caller can pass them by position.
 _URLOPEN_PARAMETERS: Final = (
     "method",
     "url",
@@ -46,9 +47,9 @@ _URLOPEN_PARAMETERS: Final = (
     "preload_content",
     "decode_content",
 )
-"""The positional parameters of ``urlopen``."""
+
+# The attributes of a pool that SDKs set before each request.
 _TLS_ATTRIBUTES: Final = "cert_reqs", "ca_certs", "ca_cert_dir", "cert_file", "key_file"
-"""The attributes of a pool that SDKs set before each request."""
 
 
 def open_by_name(
