@@ -34,25 +34,23 @@ from waypost._base.installation import __version__
 from waypost._base.os.terminal import warn
 from waypost.errors import Rejected, Unavailable
 
+# Matches the end of a line, because a shell's startup file may print text without a newline.
 _GREETING: Final = re.compile(rb"waypost deploy (\d[ -~]{0,80})\n\Z")
-"""Matches the end of a line, because a shell's startup file may print text without a newline."""
-_DIGEST_CHARS: Final = 12
-"""Tells builds apart, and is still short enough to compare by eye."""
+_DIGEST_CHARS: Final = 12  # Tells builds apart, and is still short enough to compare by eye.
 
 SERVE_OPTION: Final = "--as-machine"
+
+# How long a machine waits for a heartbeat. A laptop that changes its network needs less.
 SILENCE_S: Final = 60.0
-"""How long a machine waits for a heartbeat. A laptop that changes its network needs less."""
+
 _LENGTH_BYTES: Final = 4
+# More than any survey or command line. It limits what a compromised peer can make us store.
 _MESSAGE_BYTES_MAX: Final = 16 * 2**20
-"""More than any survey or command line. It limits what a compromised peer can make us store."""
-_INSTALLED_COMMAND: Final = "/usr/local/bin/waypost"
-"""Where the guide links the command."""
+_INSTALLED_COMMAND: Final = "/usr/local/bin/waypost"  # Where the guide links the command.
+# With the default of three missed replies, ssh notices a lost machine after 30 s.
 _SSH: Final = "ssh", "-T", "-o", "ServerAliveInterval=10"
-"""With the default of three missed replies, ssh notices a lost machine after 30 s."""
-_SSH_FAILURE: Final = 255
-"""The exit code of ssh for its own errors. Any other code comes from the remote command."""
-_SSH_EXIT_S: Final = 5.0
-"""How long ssh may take to exit after it has closed its output, even on a busy machine."""
+_SSH_FAILURE: Final = 255  # For ssh's own errors. Any other code is the remote command's.
+_SSH_EXIT_S: Final = 5.0  # From the end of its output to its exit, even on a busy machine.
 
 
 class Lost(Unavailable):
@@ -63,14 +61,14 @@ class Dialect(NamedTuple):
     """What distinguishes the connections of one command."""
 
     greeting: bytes
-    heartbeat: bytes
-    """The message that shows that the command still runs."""
+    heartbeat: bytes  # The message that shows that the command still runs.
     heartbeat_s: float
+
+    # How long a machine may clean up after the end of its input, or None for no limit.
     close_s: float | None
-    """How long a machine may clean up after the end of its input, or None for no limit."""
+
     ssh_options: tuple[str, ...] = ()
-    advice: str = ""
-    """What the user can do if ssh cannot reach a machine."""
+    advice: str = ""  # What the user can do if ssh cannot reach a machine.
 
 
 class Connection:
@@ -79,8 +77,7 @@ class Connection:
     def __init__(self, incoming: IO[bytes], outgoing: IO[bytes], name: str = "") -> None:
         self.incoming = incoming
         self.outgoing = outgoing
-        self.prefix = f"{name}: " if name else ""
-        """The beginning of an error about the other end."""
+        self.prefix = f"{name}: " if name else ""  # The beginning of an error about the other end.
         self._lock = threading.Lock()
 
     def send(self, message: bytes) -> None:

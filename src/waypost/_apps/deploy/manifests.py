@@ -29,52 +29,47 @@ from waypost._base.decoding import UNDECODABLE
 from waypost._base.os.files import create_directory
 from waypost._base.os.terminal import visible, warn
 
-LINK_PREFIX: Final = b"link to "
-"""A link's digest is that of these bytes and its target."""
+LINK_PREFIX: Final = b"link to "  # A link's digest is that of these bytes and its target.
+
+# Python and Git write there by themselves, and a team changes its secrets in place.
 _IGNORED: Final = re.compile(rb"/(__pycache__|\.git|%b(\.[^/]*)?)/" % re.escape(ENV_FILE.encode()))
-"""Python and Git write there by themselves, and a team changes its secrets in place."""
+
 _LIBRARIES: Final = re.compile(rb"/(\.venv|node_modules)/")
 _DEFAULT_FILE: Final = DEFAULT_FILE.encode()
 _KINDS: Final = stat.S_IFREG, stat.S_IFLNK
 _READ_BYTES: Final = 2**16
+# Enough to notice an accident. Anyone who can write to the folder can deploy it anyway.
 _DIGEST_BYTES: Final = 8
-"""Enough to notice an accident. Anyone who can write to the folder can deploy it anyway."""
+# The age from which a file's times are trusted. File systems round them by up to this much.
 _SETTLED_NS: Final = 2_000_000_000
-"""The age from which a file's times are trusted. File systems round them by up to this much."""
+# How many of the latest releases keep a manifest after their deletion, in case they return.
 _DELETED_FOLDERS_MAX: Final = 10
-"""How many of the latest releases keep a manifest after their deletion, in case they return."""
-_PROGRESS_S: Final = 10.0
-"""The longest time without a line, after which a pipeline's log would look stuck."""
+_PROGRESS_S: Final = 10.0  # After a longer time without a line, a pipeline's log would look stuck.
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """One file or link of a manifest."""
 
+    # The first bytes of the SHA-256, or all of it for a file that is as it was shipped.
     digest: bytes
-    """The first bytes of the SHA-256, or all of it for a file that is as it was shipped."""
+    # The size, modification time and change time, or None if the file had only just changed.
     stamp: tuple[int, int, int] | None
-    """The size, modification time and change time, or None if the file had only just changed."""
 
 
 class _Manifest(msgspec.Struct, frozen=True):
     revision: int
-    files: dict[bytes, Entry]
-    """The files by their relative paths."""
+    files: dict[bytes, Entry]  # By relative path.
+    # The earliest revision whose files are all among these, with the same contents. If revision 2
+    # has changed a file, and revision 3 has only added one, this is 2.
     intact_since: int = 0
-    """The earliest revision whose files are all among these, with the same contents.
-
-    If revision 2 has changed a file, and revision 3 has only added one, this is 2.
-    """
-    shipped_folder: bytes = b""
-    """The folder's path if it is a shipped release, and otherwise empty."""
+    shipped_folder: bytes = b""  # The folder's path if it is a shipped release, or else empty.
 
 
 class Comparison(msgspec.Struct, frozen=True):
     """How a folder differs from its manifest."""
 
     revision: int
-    changed_file: str = ""
-    """A file that has other contents or is gone, or ""."""
+    changed_file: str = ""  # A file that has other contents or is gone, or "".
     has_added_files: bool = False
 
 
@@ -121,8 +116,8 @@ class Manifests:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
+        # The result for each folder that was read, so that a deploy compares it only once.
         self._scans = dict[Path, _Scan]()
-        """The result for each folder that was read, so that a deploy compares it only once."""
 
     def compare(self, folder: Path) -> Comparison | None:
         """Compare a folder with its manifest, or return None if it has none.

@@ -16,25 +16,24 @@ from waypost._base.protocol.native.applications import (
 )
 from waypost.errors import Invalid
 
+# How long a worker must stay up. Most faults of a configuration show within seconds.
 STEADY_S: Final = 10.0
-"""How long a worker must stay up. Most faults of a configuration show within seconds."""
+# How long an accepted version may take to become healthy after its start, as after a boot.
 BOOT_S: Final = 30.0
-"""How long an accepted version may take to become healthy after its start, as after a boot."""
+# Ends the verdict on an instance of which nothing is known yet, as is usual during its start.
 NOT_SERVING: Final = "does not accept connections, or has not registered."
-"""Ends the verdict on an instance of which nothing is known yet, as is usual during its start."""
-PROGRESS_S: Final = 10.0
-"""How often a long wait prints its progress, so that the log of a CI job does not look stuck."""
-TEXT_CHARS_MAX: Final = 256
-"""The maximum length of a text that a machine reports for the record.
+PROGRESS_S: Final = 10.0  # A long wait prints this often, so that a CI job does not look stuck.
 
-The record forgets its oldest releases when it grows too large, which huge texts could provoke.
-"""
+# The maximum length of a text that a machine reports for the record. The record forgets its oldest
+# releases when it grows too large, which huge texts could provoke.
+TEXT_CHARS_MAX: Final = 256
+
+# Fits a full hash of Git, and keeps the names of units and instances below their limits.
 _LABEL_CHARS_MAX: Final = 48
-"""Fits a full hash of Git, and keeps the names of units and instances below their limits."""
 
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
+# With 0, a program is paused.
 _Replicas = Annotated[int, msgspec.Meta(ge=0, le=MACHINE_REPLICAS_MAX)]
-"""With 0, a program is paused."""
 
 
 class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,14 +46,11 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     has_data: bool
     is_scheduled: bool
     prerequisites: tuple[str, ...]
-    revision: int = 0
-    """The revision that the folder had."""
-    build: _Text = ""
-    """The build of Waypost with which the units start, or "" if they have format 1."""
+    revision: int = 0  # The revision that the folder had.
+    build: _Text = ""  # The build of Waypost that the units start, or "" if they have format 1.
+    # What a one-time job has run for, such as "version 3" or a folder. It runs once per key.
     job_key: str = ""
-    """What a one-time job has run for, such as "version 3" or a folder. It runs once per key."""
-    machine: _Text = ""
-    """The machine's name in the ids of the replicas, which a rename does not change."""
+    machine: _Text = ""  # Its name in the ids of the replicas, which a rename does not change.
 
     @property
     def runs_once(self) -> bool:
@@ -65,21 +61,21 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, as far as it is the same on all machines."""
 
     kind: ProgramKind
-    service: str
-    """The program's name in the registry, which includes the namespace."""
+    service: str  # The name in the registry, including the namespace.
+    # The `version` in the table, with its variables expanded, or "" if the table has none. It is
+    # None if it uses a variable that this machine's `.env` lacks.
     version: str | None
-    """The ``version`` in the table, with its variables expanded, or "" if the table has none.
 
-    It is None if it uses a variable that this machine's ``.env`` lacks.
-    """
+    # The host names on which the program runs, or None if the table does not say.
     machines: tuple[str, ...] | Literal["all"] | None
-    """The host names on which the program runs, or None if the table does not say."""
+
     has_data: bool
     is_scheduled: bool
-    prerequisites: tuple[str, ...]
-    """The services that it calls and the programs in its ``after``, without cycles."""
+    prerequisites: tuple[str, ...]  # The services it calls and its `after`, without cycles.
+
+    # The services after which a one-time job runs, directly or through other jobs.
     follows: tuple[str, ...] = ()
-    """The services after which a one-time job runs, directly or through other jobs."""
+
     volumes: tuple[str, ...] = ()
 
     @property
@@ -93,117 +89,91 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
 class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, with the variables of one machine."""
 
+    # How the names of its versions begin: the table's `version`, or else the folder's name.
     label: _Text
-    """How the names of its versions begin: the table's ``version``, or else the folder's name."""
-    is_pinned: bool
-    """Whether the table sets ``version``, so that a new folder alone does not restart it."""
-    digest: str
-    """The hash of the definition. It depends on secrets, so it must not be stored or shown."""
+    is_pinned: bool  # The table sets `version`, so a new folder alone does not restart it.
+    digest: str  # The definition's hash. It depends on secrets, so never store or show it.
+    # The hashes that format 1 may have computed for the same definition.
     earlier_digests: tuple[str, ...] = ()
-    """The hashes that format 1 may have computed for the same definition."""
-    scripts_changed_ns: int = 0
-    """The Unix time of the last change of a script in its command, or 0 if it has none."""
-    replicas: _Replicas
-    stop_s: float
-    """How long a replica may take to stop."""
-    stops_first: bool
-    """Whether the old version must stop before the new one starts, for its data or its port."""
-    is_canary: bool
-    """Whether a new version of the service should be compared with the old one."""
-    has_mtls: bool
-    """Whether the program runs with mutual TLS."""
-    has_host: bool
-    """Whether the user has chosen its ``host``, so that a loopback address is no mistake."""
-    has_data_folder: bool
-    """Whether the folder for ``data = true`` exists."""
-    exposed: tuple[_Text, ...] = ()
-    """The services that neighbors could call through its ports, since nftables does not work."""
-    has_user: bool = False
-    """Whether a deploy has created the program's user here.
 
-    If not, the program has never run here, so an existing data folder cannot be its own.
-    """
-    missing_volumes: tuple[str, ...] = ()
-    """The program's volumes that have no folder here."""
+    # The Unix time of the last change of a script in its command, or 0 if it has none.
+    scripts_changed_ns: int = 0
+
+    replicas: _Replicas
+    stop_s: float  # How long a replica may take to stop.
+    stops_first: bool  # The old version must stop before the new one starts, for its data or port.
+    is_canary: bool  # Whether a new version of the service should be compared with the old one.
+    has_mtls: bool
+    has_host: bool  # The user has chosen its `host`, so a loopback address is no mistake.
+    has_data_folder: bool  # The folder for `data = true`.
+    # The services that neighbors could call through its ports, since nftables does not work.
+    exposed: tuple[_Text, ...] = ()
+    # Whether a deploy has created the program's user here. If not, the program has never run here,
+    # so an existing data folder cannot be its own.
+    has_user: bool = False
+    missing_volumes: tuple[str, ...] = ()  # The program's volumes that have no folder here.
+    # If it is pinned, a file in its `directory` that its accepted version lacks in this form.
     changed_file: str = ""
-    """If it is pinned, a file in its ``directory`` that its accepted version lacks in this form."""
+    # The keys of a job's `env` that may have new values, if its `version` is a variable.
     missed_values: tuple[str, ...] = ()
-    """The keys of a job's ``env`` that may have new values, if its ``version`` is a variable."""
 
 
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
     """What a machine remembers of the deploys of format 1, which wrote no record."""
 
-    versions: dict[str, tuple[_Text, ...]] = {}
-    """The versions that the machine has accepted, by program."""
+    versions: dict[str, tuple[_Text, ...]] = {}  # The accepted ones, by program.
+    # The keys for which each one-time job has certainly succeeded here.
     job_keys: dict[str, tuple[_Text, ...]] = {}
-    """The keys for which each one-time job has certainly succeeded here."""
+    # The one-time jobs whose history is lost, because a deploy of format 2 has run them since.
     overwritten: tuple[str, ...] = ()
-    """The one-time jobs whose history is lost, because a deploy of format 2 has run them since."""
-    releases: tuple[_Text, ...] = ()
-    """The accepted folders, in the order of their first acceptance."""
+    releases: tuple[_Text, ...] = ()  # The accepted folders, ordered by their first acceptance.
+    # The folders from which the programs without a `version` ran at the end.
     running: tuple[_Text, ...] = ()
-    """The folders from which the programs without a ``version`` ran at the end."""
-    machines: dict[str, tuple[_Text, ...]] = {}
-    """All machines of each program, apart from the one-time jobs."""
-    rejections: dict[str, tuple[_Text, ...]] = {}
-    """The rejected versions of each service."""
-    ended_ns: int = 0
-    """A Unix time from which no deploy had format 1, or 0 if none is known."""
+    machines: dict[str, tuple[_Text, ...]] = {}  # By program, apart from the one-time jobs.
+    rejections: dict[str, tuple[_Text, ...]] = {}  # The rejected versions of each service.
+    ended_ns: int = 0  # A Unix time from which no deploy had format 1, or 0 if none is known.
 
 
 class Survey(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a deploy must know about a machine before it changes anything."""
 
     source: str
-    folder: str
-    """The path of the release, without links."""
-    file_digest: str
-    """The hash of the application's file, which must be the same on all machines."""
+    folder: str  # The path of the release, without links.
+    file_digest: str  # The hash of the application's file, which must be the same on all machines.
+    # How the release's files have changed since its previous deploy here, if there was one.
     comparison: Comparison | None
-    """How the release's files have changed since its previous deploy here, if there was one."""
-    specs: dict[str, ProgramSpec]
-    """All programs of the file."""
-    local: dict[str, LocalSpec]
-    """The programs that the file places on this machine."""
-    unused_variables: tuple[str, ...]
-    """The names in ``.env`` that no table uses."""
+    specs: dict[str, ProgramSpec]  # All programs of the file.
+    local: dict[str, LocalSpec]  # The programs that the file places on this machine.
+    unused_variables: tuple[str, ...]  # The names in `.env` that no table uses.
 
     accepted: dict[str, AcceptedVersion]
-    confirmations: dict[str, Confirmation]
-    """The confirmation of each accepted program that has one."""
-    damaged: tuple[str, ...]
-    """The accepted programs whose release folders have changed since their acceptance."""
+    confirmations: dict[str, Confirmation]  # For each accepted program that has one.
+    damaged: tuple[str, ...]  # The programs whose release folders changed after acceptance.
+    # The runs of one-time jobs that an interrupted deploy left, as {job: {job_key: version}}.
     unrecorded_runs: dict[str, dict[str, _Text]]
-    """The runs of one-time jobs that an interrupted deploy left, as {job: {job_key: version}}."""
-    token_holder: _Text
-    """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
-    namespace: str = ""
-    """The namespace of the application, or "" for the default one."""
+    token_holder: _Text  # The identity that obtains the programs' tokens, or "" for an admin.
+    namespace: str = ""  # The application's, or "" for the default one.
     machine_id: Id = ""
+    # The programs that must restart, because their release or data folder was replaced.
     uprooted: tuple[str, ...] = ()
-    """The programs that must restart, because their release or data folder was replaced."""
+
+    # The folder names of the volumes that hold files, and that the release does not use here.
     unused_volumes: tuple[str, ...] = ()
-    """The folder names of the volumes that hold files, and that the release does not use here."""
+
     inheritance: Inheritance = Inheritance()
+    # Whether the release folder may be older than the last deploy of format 1.
     is_folder_old: bool = False
-    """Whether the release folder may be older than the last deploy of format 1."""
-    new_release_errors: tuple[str, ...] = ()
-    """The mistakes that are refused only in a new release."""
+    new_release_errors: tuple[str, ...] = ()  # The mistakes that are refused only in a new release.
 
     # The remaining fields are empty unless the machine has an admin's access to the registry.
-    version_key: str = ""
-    """The secret for the hashes in versions."""
+    version_key: str = ""  # The secret for the hashes in versions.
+    # A secret that only machines with a registry node know. The deploy trusts those machines.
     node_proof: str = ""
-    """A secret that only machines with a registry node know. The deploy trusts those machines."""
-    nodes: int = 0
-    """The number of the registry's members."""
-    members: tuple[_Text, ...] = ()
-    """The addresses of the registry's members, if this machine has a node."""
-    time_ms: int = 0
-    """The machine's Unix time."""
+    nodes: int = 0  # The number of the registry's members.
+    members: tuple[_Text, ...] = ()  # Their addresses, if this machine has a node.
+    time_ms: int = 0  # The machine's Unix time.
+    # The machine's copy of the record, which repairs a record that is lost or out of date.
     record_copy: ApplicationRecord | None = None
-    """The machine's copy of the record, which repairs a record that is lost or out of date."""
 
 
 class Beginning(msgspec.Struct, frozen=True, kw_only=True):
@@ -211,30 +181,25 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
 
     deploy: int
     record_id: str = ""
+    # The secret for the hashes in versions, which only a trusted machine gets, and stores.
     version_key: str = ""
-    """The secret for the hashes in versions, which only a trusted machine gets, and stores."""
-    is_copy: bool = False
-    """Whether the units and the tokens here are those of another machine, and must go."""
+    is_copy: bool = False  # The units and the tokens here are another machine's, and must go.
     revision: int
+    # The accepted programs that should keep running here, and which the machine confirms.
     staying: tuple[str, ...]
-    """The accepted programs that should keep running here, and which the machine confirms."""
-    kept: tuple[str, ...]
-    """The accepted programs whose version this deploy does not change here."""
+    kept: tuple[str, ...]  # The accepted programs whose version this deploy does not change here.
+    # The programs whose tokens have a former name of the machine, which another one now has.
     stale_tokens: tuple[str, ...] = ()
-    """The programs whose tokens have a former name of the machine, which another one now has."""
-    folders: tuple[str, ...]
-    """The releases that the record remembers, with the latest accepted one last."""
+    folders: tuple[str, ...]  # The releases in the record, with the latest accepted one last.
 
 
 class Trial(msgspec.Struct, frozen=True):
     """The state of a program's new replicas on one machine."""
 
+    # They are `waiting` while the old version stops, and only a job can be `done`.
     state: Literal["waiting", "running", "done", "failed"]
-    """They are ``waiting`` while the old version stops, and only a job can be ``done``."""
-    why: str = ""
-    """How a replica has ended, such as "was killed by signal 9"."""
-    refusal: str = ""
-    """The error with which ``waypost run`` has refused or stopped the program, or ""."""
+    why: str = ""  # How a replica has ended, such as "was killed by signal 9".
+    refusal: str = ""  # The error with which `waypost run` refused or stopped the program, or "".
 
 
 class OngoingRun(msgspec.Struct, frozen=True):
@@ -247,21 +212,19 @@ class OngoingRun(msgspec.Struct, frozen=True):
 class Verdict(msgspec.Struct, frozen=True):
     """The registry's view of some new instances."""
 
+    # A `canary` is a version that the registry is still comparing with the old one.
     state: Literal["unknown", "unhealthy", "canary", "accepted", "rejected"]
-    """A ``canary`` is a version that the registry is still comparing with the old one."""
+
     why: str = ""
-    phase: str = ""
-    """The step of a canary, or "passed" for a version that was compared and accepted."""
-    loopback: str = ""
-    """The host of an instance that only its own machine can reach, or ""."""
+    phase: str = ""  # The step of a canary, or "passed" once it was compared and accepted.
+    loopback: str = ""  # The host of an instance that only its own machine can reach, or "".
 
 
 class Outcome(msgspec.Struct, frozen=True):
     """The result of applying the whole file."""
 
     warnings: tuple[str, ...] = ()
-    unenforced: str = ""
-    """The reason why mutual TLS is not enforced as the file demands, or ""."""
+    unenforced: str = ""  # The reason why mutual TLS is not enforced as the file demands, or "".
 
 
 def label_of(name: str) -> str:

@@ -26,10 +26,11 @@ from waypost._base.decoding import UNDECODABLE
 from waypost.errors import Invalid, Rejected, WaypostError
 
 HEARTBEAT: Final = b""
-_HEARTBEAT_S: Final = 0.5
-"""The time between two heartbeats, by which another deploy sees that this one holds its lock."""
+_HEARTBEAT_S: Final = 0.5  # Heartbeats show another deploy that this one holds its lock.
+
+# The classes whose public methods are requests, by the prefix of the requests' names.
 _SERVED: Final = {"": Receiver, "releases.": Releases}
-"""The classes whose public methods are requests, by the prefix of the requests' names."""
+
 _WITHOUT_MACHINE: Final = (
     "To deploy without the machine, remove it from --ssh and from each program's 'machines'. Add "
     "--leave-data NAME for each program that had data or a volume there. To roll back without it, "

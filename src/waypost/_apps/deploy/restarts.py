@@ -10,11 +10,9 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
+# Matches ".restartN" directly before the hash, and captures N. The part may repeat, because a label
+# can happen to end with it too. The last N is captured.
 _RESTART: Final = re.compile(r"(?:\.restart([0-9]{1,9}))+(?=-[0-9a-f]+$)")
-"""Matches ".restartN" directly before the hash, and captures N.
-
-The part may repeat, because a label can happen to end with it too. The last N is captured.
-"""
 
 
 def original_of(version: str) -> str:

@@ -18,18 +18,17 @@ from waypost._base.os.files import create_directory
 from waypost._base.protocol.native.applications import ApplicationRecord, Confirmation
 from waypost.errors import Rejected
 
+# The format of a deploy's files on a machine. `migration` describes the earlier ones.
 FORMAT: Final = 3
-"""The format of a deploy's files on a machine. ``migration`` describes the earlier ones."""
+# The name of the directories in /var/lib, which only root can enter, and in /etc.
 STATE_NAME: Final = "waypost-deploy"
-"""The name of the directories in /var/lib, which only root can enter, and in /etc."""
 
 
 class MachineState:
     """The files of one application, below ``root``."""
 
     def __init__(self, root: Path, source: str) -> None:
-        self.directory = root / "var/lib" / STATE_NAME / source
-        """The folder that only root can enter."""
+        self.directory = root / "var/lib" / STATE_NAME / source  # Only root can enter it.
         self._public = root / "etc" / STATE_NAME / source
         self.manifests = Manifests(self.directory / "manifests")
 

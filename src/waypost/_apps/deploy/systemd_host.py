@@ -18,19 +18,16 @@ import msgspec
 
 from waypost.errors import Rejected
 
-SYSTEMD_MIN: Final = 247
-"""The first version of systemd with ``LoadCredential``."""
+SYSTEMD_MIN: Final = 247  # The first version with `LoadCredential`.
 NODE_USER: Final = "waypost"
+# The whole environment of a command, so that the caller's variables cannot redirect root.
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8"}
-"""The whole environment of a command, so that the caller's variables cannot redirect root."""
-_NOTICES_MAX: Final = 20
-"""An upper bound for the messages that systemd logs about one invocation of a unit."""
+_NOTICES_MAX: Final = 20  # systemd logs no more messages about one invocation of a unit.
+# The id of systemd's message that Linux has killed a process of a unit for lack of memory.
 _OUT_OF_MEMORY: Final = "fe6faa94e7774663a0da52717891d8ef"
-"""The id of systemd's message that Linux has killed a process of a unit for lack of memory."""
+# How a program ends if Linux kills it, or the command for which its shell waits.
 _KILL_ENDINGS: Final = "was killed by signal 9", "exited with code 137"
-"""How a program ends if Linux kills it, or the command for which its shell waits."""
-_LINKS_MAX: Final = 40
-"""The number of symlinks after which Linux reports a loop."""
+_LINKS_MAX: Final = 40  # The number of symlinks after which Linux reports a loop.
 
 
 def require_systemd() -> None:

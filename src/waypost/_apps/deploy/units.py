@@ -18,17 +18,17 @@ import msgspec
 from waypost._apps.deploy.messages import AcceptedVersion
 from waypost._apps.file.programs import ProgramKind
 
+# The name of the directory in /var/lib that contains all volumes. Only root can enter it.
 VOLUMES_NAME: Final = "waypost-volumes"
-"""The name of the directory in /var/lib that contains all volumes. Only root can enter it."""
+# The directory of the releases that `--from` has shipped, with a folder for each application.
 RELEASES: Final = PurePosixPath("/var/lib/waypost-releases")
-"""The directory of the releases that ``--from`` has shipped, with a folder for each application."""
+
+# Begins the line that tells whose file this is. systemd ignores keys that begin with X-.
 _MARK: Final = "X-Waypost="
-"""Begins the line that tells whose file this is. systemd ignores keys that begin with X-."""
+
 HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
-_RESTART_S: Final = 2
-"""The pause before a restart. Without a limit on restarts, it keeps a crash loop cheap."""
-_ABORT_S: Final = 3
-"""How long ``waypost run`` may take to report a kill, which is a connection and one write."""
+_RESTART_S: Final = 2  # Restarts have no limit, so this pause keeps a crash loop cheap.
+_ABORT_S: Final = 3  # The time for `waypost run` to report a kill, with a connection and one write.
 _STOP_TIMEOUT: Final = re.compile(r"(?<=\nTimeoutStopSec=)\d+")
 _UNPRIVILEGED_PORT_MIN: Final = 1024
 RESTRICTIONS: Final = (
@@ -49,20 +49,16 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     program: str
     version: str = ""
     ports: tuple[int, ...] = ()
-    runs_to_end: bool = False
-    """Whether the unit is a job's process, which a deploy never interrupts once it runs."""
-    accepted: AcceptedVersion | None = None
-    """The accepted version if the unit is a target, and otherwise None."""
-    job_key: str = ""
-    """For a one-time job, the key under which a deploy records its success. Otherwise, ""."""
-    namespace: str = ""
-    """The namespace of the application, or "" for the default one."""
+    runs_to_end: bool = False  # The unit is a job's process, which a deploy never interrupts.
+    accepted: AcceptedVersion | None = None  # None unless the unit is a target.
+    job_key: str = ""  # The key under which a deploy records a one-time job's success, or "".
+    namespace: str = ""  # The application's, or "" for the default one.
+    # Those of `ports` that the deploy has chosen for the upstreams without a fixed port.
     proxy_ports: tuple[int, ...] = ()
-    """Those of ``ports`` that the deploy has chosen for the upstreams without a fixed port."""
+    # Those of `ports` that other programs must not reach on loopback.
     loopback_ports: tuple[int, ...] = ()
-    """Those of ``ports`` that other programs must not reach on loopback."""
+    # Those of `ports` that other programs must not reach at any address of the machine.
     machine_ports: tuple[int, ...] = ()
-    """Those of ``ports`` that other programs must not reach at any address of the machine."""
 
     @property
     def account(self) -> str:
@@ -80,15 +76,14 @@ class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
     command: tuple[str, ...]
     variables: dict[str, str]
     token_file: str
+    # The copy that the process sees in place of each file of the release.
     saved_files: dict[str, str]
-    """The copy that the process sees in place of each file of the release."""
-    after: tuple[str, ...]
-    """The units that start before this one, and stop after it."""
+    after: tuple[str, ...]  # The units that start before this one, and stop after it.
     stop_s: float
+    # The user of the program's volumes, which runs the process in place of its own, or "".
     volume_user: str = ""
-    """The user of the program's volumes, which runs the process in place of its own, or ""."""
+    # The folder that the process sees in place of each volume and temporary path.
     writable_paths: dict[str, str] = {}
-    """The folder that the process sees in place of each volume and temporary path."""
 
 
 def account_of(source: str, program: str) -> str:

@@ -17,24 +17,29 @@ import msgspec
 from waypost._apps.file.local_programs import LocalProgram
 from waypost._apps.file.programs import FileProgram, linked_volumes, variables_in
 
+# A larger file in a command is data, rather than a script or a configuration.
 _HASHED_BYTES_MAX: Final = 1 << 20
-"""The size above which a file in a command is data, rather than a script or a configuration."""
+
+# The keys whose change needs no restart.
 _NOT_HASHED: Final = "machines", "replicas", "after", "only", "min_instances"
-"""The keys whose change needs no restart."""
+
 _FORMAT_1_KEYS: Final = "command", "directory", "env", "upstreams", "calls", "data"
+
+# The hashed keys of a service in format 1, whose order was part of the hash.
 _FORMAT_1_SERVICE_KEYS: Final = (
     *_FORMAT_1_KEYS, "port", "allow_host", "upstream_ca", "access_log", "mtls", "mtls_port", "open",
     "linger", "stop_signal", "drain", "load_from", "no_patch", "host", "ready_port", "id", "weight",
     "tag", "meta", "zone", "version", "ttl", "check", "check_interval", "check_timeout",
 )  # fmt: skip
-"""The hashed keys of a service in format 1, whose order was part of the hash."""
+
+# The same for a worker or a job.
 _FORMAT_1_CALLER_KEYS: Final = (
     *_FORMAT_1_KEYS, "version", "zone", "allow_host", "upstream_ca", "access_log", "no_patch",
     "stop_signal", "drain", "schedule",
 )  # fmt: skip
-"""The same for a worker or a job."""
+
+# The folders whose files differ between the machines, because each machine builds them.
 _BUILD_FOLDERS: Final = frozenset({".venv", "node_modules"})
-"""The folders whose files differ between the machines, because each machine builds them."""
 
 
 def digest_of(program: LocalProgram, folder: Path, all_programs: Mapping[str, FileProgram]) -> str:

@@ -22,16 +22,15 @@ from waypost._apps.deploy.units import is_shipped
 from waypost._apps.file.variables import ENV_FILE, env_file_name
 from waypost.errors import Invalid
 
+# Matches the names of the files that can be replaced with a program's variables. The name must be
+# safe to write into a systemd unit. A `.php` file is never replaced, because PHP would print the
+# variables when it loads the file.
 _REPLACEABLE: Final = re.compile(r"[\w.-]+(?<!\.php)", re.ASCII)
-"""Matches the names of the files that can be replaced with a program's variables.
 
-The name must be safe to write into a systemd unit. A ``.php`` file is never replaced, because PHP
-would print the variables when it loads the file.
-"""
+# Matches the files that Rails, Next.js, Symfony and the dotenv libraries read in production.
 _OF_FRAMEWORK: Final = re.compile(
     r"\.env\.(production|prod|local|defaults|example|sample|dist|schema)(\.local)?(\.php)?"
 )
-"""Matches the files that Rails, Next.js, Symfony and the dotenv libraries read in production."""
 
 
 def require_own(folder: Path, environment: str) -> None:

@@ -54,8 +54,7 @@ _REFUSAL_CODES: Final = 4, 64, 74, 126, 127  # How 'waypost run' exits after an 
 class _Candidate(NamedTuple):
     """A version that is on trial."""
 
-    described: AcceptedVersion
-    """The description that the machine stores if the version is accepted."""
+    described: AcceptedVersion  # Stored if the version is accepted.
     units: dict[str, UnitSpec]
 
 
@@ -63,13 +62,10 @@ class _Acceptance(NamedTuple):
     """The replicas of a program that this deploy has started and accepted."""
 
     units: list[str]
-    time_s: float
-    """The Unix time of the acceptance."""
+    time_s: float  # Unix time.
+    # The description of a crash just before the acceptance, or "" if there was none. The acceptance
+    # starts a crashed replica again, after which systemd no longer shows the crash.
     earlier_crash: str
-    """The description of a crash just before the acceptance, or "" if there was none.
-
-    The acceptance starts a crashed replica again, after which systemd no longer shows the crash.
-    """
 
 
 class Installation:
@@ -99,27 +95,24 @@ class Installation:
         )
 
         # ``begin`` sets these four.
-        self._deploy = 0
-        """The number of this deploy."""
+        self._deploy = 0  # The number of this deploy.
         self._record_id = ""
         self._revision = 0
+        # The accepted programs with data that the release no longer places on this machine.
         self._leaving_with_data = set[str]()
-        """The accepted programs with data that the release no longer places on this machine."""
 
-        self._trials = dict[str, _Candidate]()
-        """The trials that are going on, by program."""
-        self._prepared = list[str]()
-        """The programs whose units are written, but not started."""
+        self._trials = dict[str, _Candidate]()  # Those in progress, by program.
+        self._prepared = list[str]()  # The programs whose units are written, but not started.
+
+        # Whether a prepared trial has changed a file that systemd may have read.
         self._needs_reload = False
-        """Whether a prepared trial has changed a file that systemd may have read."""
-        self._displaced = set[str]()
-        self._acceptances = dict[str, _Acceptance]()
-        """The trials that have ended with an acceptance, by program."""
-        self._draining = dict[str, set[str]]()
-        """The units that stop in the background, by program. ``finish_stop`` removes them."""
 
-        self._reported_kills = set[str]()
-        """The versions whose kill has been reported, as in "api 1.2"."""
+        self._displaced = set[str]()
+        self._acceptances = dict[str, _Acceptance]()  # By program.
+        # The units that stop in the background, by program. `finish_stop` removes them.
+        self._draining = dict[str, set[str]]()
+
+        self._reported_kills = set[str]()  # Versions, as in "api 1.2".
         self._has_warned_of_ports = False
 
     # Before the first change

@@ -16,18 +16,16 @@ from waypost._base.os.terminal import warn
 from waypost.errors import Rejected
 
 _DIRECTORY: Final = "run/waypost-deploy"
-_POLL_S: Final = 0.25
-"""The pause between two attempts, which is shorter than the interval of the heartbeats."""
-_HEARTBEATS: Final = 2
-"""The number of different modification times that a lock file can show if its deploy has ended.
+_POLL_S: Final = 0.25  # Shorter than the interval of the heartbeats.
 
-One is the time that a waiting deploy sees first, and one is from a heartbeat that was still on its
-way. Any further time proves that the holder's command still runs.
-"""
+# The number of different modification times that a lock file can show if its deploy has ended. One
+# is the time that a waiting deploy sees first, and one is from a heartbeat that was still on its
+# way. Any further time proves that the holder's command still runs.
+_HEARTBEATS: Final = 2
+
+# How long to wait for the cleanup of an interrupted deploy, whose trials may drain for minutes.
 _CLEANUP_S: Final = 600.0
-"""How long to wait for the cleanup of an interrupted deploy, whose trials may drain for minutes."""
-_WARN_S: Final = 3.0
-"""How long to wait before saying so. Heartbeats would have ended the wait by then."""
+_WARN_S: Final = 3.0  # A longer wait is reported. Heartbeats would have ended it by then.
 
 
 class ApplicationLock:

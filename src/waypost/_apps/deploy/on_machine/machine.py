@@ -53,20 +53,18 @@ from waypost._base.protocol.native.diagnostics import RecentCalls
 from waypost._client import machine_tokens
 from waypost.errors import Denied, Rejected, Unauthenticated
 
-TOKEN_FILE: Final = Path("/etc/waypost.token")
-"""The secret of a machine without a node."""
+TOKEN_FILE: Final = Path("/etc/waypost.token")  # The secret of a machine without a node.
+# Derives the key for the hashes in versions from the cluster secret.
 VERSION_KEY_PURPOSE: Final = "deploy"
-"""Derives the key for the hashes in versions from the cluster secret."""
+# Derives the secret with which a machine proves that it has a node, and may be trusted.
 _NODE_PROOF_PURPOSE: Final = "copy of"
-"""Derives the secret with which a machine proves that it has a node, and may be trusted."""
 
 
 class _Access(NamedTuple):
     """This machine's rights in the registry."""
 
     is_admin: bool = False
-    token_holder: str = ""
-    """The identity with which the machine obtains its programs' tokens, or "" for an admin."""
+    token_holder: str = ""  # The identity that obtains the programs' tokens, or "" for an admin.
 
 
 class Machine:
@@ -84,14 +82,11 @@ class Machine:
         self._name = short_name(host_name)
         self._root = root
 
-        self._server = ""
-        """The connection string for the registry, or "" if this machine needs none."""
-        self._has_begun = False
-        """Whether ``begin`` was called and ``withdraw`` was not, so that trials may exist."""
+        self._server = ""  # The registry's connection string, or "" if this machine needs none.
+        self._has_begun = False  # True from `begin` until `withdraw`, while trials may exist.
         self._lock: ApplicationLock | None = None
         self._source = ""
-        self._shipped: Shipped | None = None
-        """The variables of a deploy with ``--from``."""
+        self._shipped: Shipped | None = None  # The variables of a deploy with `--from`.
 
     # Preparing a deploy
 

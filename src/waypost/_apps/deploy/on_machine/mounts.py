@@ -27,8 +27,7 @@ class _Mount(NamedTuple):
 class Repair(NamedTuple):
     """The work that a replica has needed."""
 
-    paths: list[str]
-    """The volumes and temporary paths that it had lost, relative to its release folder."""
+    paths: list[str]  # The lost volumes and temporary paths, relative to its release folder.
     is_restarted: bool
 
 

@@ -27,8 +27,9 @@ from waypost._apps.file.private_ports import GUARD_NAME, LOADED_FILE
 from waypost._base.os.files import create_directory
 from waypost.errors import Rejected
 
+# The ports for replicas, which are below those that Linux usually gives to connections.
 _PORTS: Final = range(20_000, 30_000)
-"""The ports for replicas, which are below those that Linux usually gives to connections."""
+
 _GUARD: Final = f"{GUARD_NAME}.service"
 _GUARD_FILE: Final = f"etc/systemd/system/{_GUARD}"
 _BOOT_LINK: Final = f"etc/systemd/system/multi-user.target.wants/{_GUARD}"

@@ -18,8 +18,9 @@ from typing import Final, NamedTuple, Self
 lazy import grp
 lazy import pwd
 
+# The tag, the permissions and the id of an entry in Linux's access control lists.
 _ACL_ENTRY: Final = struct.Struct("<HHI")
-"""The tag, the permissions and the id of an entry in Linux's access control lists."""
+
 _ACL_HEADER_BYTES: Final = 4
 _NAMED_USER: Final = 0x02
 _OWNING_GROUP: Final = 0x04

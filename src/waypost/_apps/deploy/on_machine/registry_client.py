@@ -70,10 +70,9 @@ from waypost.errors import (
 )
 from waypost.model._names import qualified
 
+# How long a removal is retried, because the registry may still count a program that has ended.
 _IN_USE_S: Final = 5.0
-"""How long a removal is retried, because the registry may still count a program that has ended."""
-_POLL_S: Final = 1.0
-"""The pause between two requests during that wait, which lasts several seconds."""
+_POLL_S: Final = 1.0  # That wait lasts several seconds.
 
 
 def secret_for(server: str, purpose: str, source: str) -> str:
@@ -93,16 +92,15 @@ class DeployRegistry:
         self._server = server
         self._release = release
         self._declared_names = release.declared_names
+        # The declared name of each program, by the name of its identity.
         self._by_identity = self._identities_of(release.declared_names)
-        """The declared name of each program, by the name of its identity."""
 
         self._file_entries = {
             key: written.entry for key, written in release.configuration.entries.items()
         }
+        # The entries of the file's source before the deploy, which `check` reads.
         self._stored_entries: Entries = {}
-        """The entries of the file's source before the deploy, which ``check`` reads."""
-        self._enforced_early = list[str]()
-        """The new services that ``prepare`` has enforced."""
+        self._enforced_early = list[str]()  # The new services that `prepare` has enforced.
 
     # Before the first change
 

@@ -24,22 +24,19 @@ from waypost._client.registry import Registry, core_of
 from waypost.errors import Rejected, UnknownRollout, UnknownService
 from waypost.model import Instance
 
+# How long to wait for the instances of a lost machine to expire, which is three default leases.
 _LEASE_S: Final = 30.0
-"""How long to wait for the instances of a lost machine to expire, which is three default leases."""
-_POLL_S: Final = 1.0
-"""The pause between two requests during that wait."""
 
-_ANY_INSTANCE: Final = ""
-"""The instance id that stands for any instance of the version."""
+_POLL_S: Final = 1.0
+
+_ANY_INSTANCE: Final = ""  # The instance id that stands for any instance of the version.
 
 
 class _EarlierAttempt(NamedTuple):
     """What the registry remembers of a version from earlier deploys."""
 
-    is_interrupted: bool
-    """Whether its rollout is still active."""
-    is_completed: bool
-    """Whether its rollout has ended with its acceptance."""
+    is_interrupted: bool  # Whether its rollout is still active.
+    is_completed: bool  # Whether its rollout has ended with its acceptance.
     is_rejected: bool
 
 

@@ -51,32 +51,27 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import qualified
 
 _PRIVATE_FOLDERS: Final = Path("/tmp"), Path("/var/tmp")
+# Matches a path that means the same in every setting of a unit.
 _PLAIN_PATH: Final = re.compile(r"[\w/.+,=@~-]+", re.ASCII)
-"""Matches a path that means the same in every setting of a unit."""
+# Matches a user name that both useradd and systemd accept.
 _ACCOUNT: Final = re.compile(r"[a-z][a-z0-9_.-]{0,30}")
-"""Matches a user name that both useradd and systemd accept."""
 
 
 class ReleaseFolder(NamedTuple):
     """A release on this machine. Programs are named as in the record."""
 
     path: Path
-    text: str
-    """The contents of the file."""
+    text: str  # The contents of the file.
     configuration: Configuration
     specs: dict[str, ProgramSpec]
-    declared_names: dict[str, str]
-    """The name under which each program is declared."""
-    programs: dict[str, LocalProgram]
-    """The programs that the file places on this machine."""
+    declared_names: dict[str, str]  # The name under which each program is declared.
+    programs: dict[str, LocalProgram]  # The programs that the file places on this machine.
+    # All variables in `.env` or in the file of the environment, or else the shipped ones.
     env_variables: Environment
-    """All variables in ``.env`` or in the file of the environment, or else the shipped ones."""
-    python_folder: Path
-    """The last folder of the programs' PATH."""
+    python_folder: Path  # The last folder of the programs' PATH.
+    # The names in the same file, including those that this machine has not received.
     variable_names: tuple[str, ...] = ()
-    """The names in the same file, including those that this machine has not received."""
-    is_shipped: bool = False
-    """Whether the deploy has ``--from``, so that no variable comes from the folder."""
+    is_shipped: bool = False  # With `--from`, no variable comes from the folder.
 
     @property
     def source(self) -> str:

@@ -30,12 +30,13 @@ _SETTINGS: Final[tuple[tuple[_Place, str, str], ...]] = (
 
 # pnpm 10 reads only variables that begin with npm_config_, and npm warns of those that it does not
 # know. This file has the lowest precedence, and later versions ignore it.
+
+# The shell commands that precede a build, for a tool that no variable reaches.
 BUILD_SETUP: Final = """
 [ -e "$HOME/.config/pnpm/rc" ] || {
     mkdir -p "$HOME/.config/pnpm" && echo "store-dir=$HOME/pnpm-store" >"$HOME/.config/pnpm/rc"
 }
 """
-"""The shell commands that precede a build, for a tool that no variable reaches."""
 
 
 def tool_variables(

@@ -34,14 +34,14 @@ from waypost._base.os.files import create_directory, sync_to_disk
 from waypost._base.os.terminal import visible
 from waypost.errors import Rejected
 
+# How much of the application's name fits into the 31 characters of a volume's user name.
 _SOURCE_CHARS: Final = 18
-"""How much of the application's name fits into the 31 characters of a volume's user name."""
+# The digits of a hash in that user name. A collision with another application ends the deploy.
 _HASH_DIGITS: Final = 8
-"""The digits of a hash in that user name. A collision with another application ends the deploy."""
+# The files with which a repository keeps an empty folder, and which a new volume inherits.
 _PLACEHOLDERS: Final = frozenset({".keep", ".gitkeep", ".gitignore"})
-"""The files with which a repository keeps an empty folder, and which a new volume inherits."""
+# The name of a folder while it is filled. No path and no unit has this name.
 _UNFINISHED: Final = "@unfinished"
-"""The name of a folder while it is filled. No path and no unit has this name."""
 
 
 class Volumes:
@@ -57,8 +57,8 @@ class Volumes:
 
         private = root / "var/lib" / STATE_NAME / release.source
         self._temporary = private / "temporary"
+        # The folder with one file for each volume, which holds the name of its user.
         self._users = private / "volume-users"
-        """The folder with one file for each volume, which holds the name of its user."""
 
     # Reading
 
@@ -269,7 +269,6 @@ class Volumes:
         return file.read_text("utf-8") if file.exists() else ""
 
     def _new_user(self, path: str) -> str:
-        """Return the name for the user of a new volume."""
         source = self._release.source
         digest = hashlib.sha256(f"{source}/{path}".encode()).hexdigest()
         return f"{source[:_SOURCE_CHARS]}-vol-{digest[:_HASH_DIGITS]}"

@@ -30,16 +30,13 @@ from waypost._apps.deploy.operate.inventory import DeployedProgram, Selection, p
 from waypost._base.decoding import UNDECODABLE
 from waypost.errors import Rejected, WaypostError
 
-CHUNK_BYTES: Final = 65_536
-"""The most that one read returns, which is the capacity of a pipe."""
+CHUNK_BYTES: Final = 65_536  # The most that one read returns: the capacity of a pipe.
+# A time in the year 6536. A far later one could not be printed, and would end the whole log.
 _TIME_US_MAX: Final = 2**57
-"""A time in the year 6536. A far later one could not be printed, and would end the whole log."""
-_HEARTBEAT_S: Final = 5.0
-"""Many heartbeats fit into ``connection.SILENCE_S``, so a late one does no harm."""
+_HEARTBEAT_S: Final = 5.0  # Many fit into `connection.SILENCE_S`, so a late one does no harm.
+# Without it, a machine that is off would hold up the others for two minutes.
 _CONNECT_TIMEOUT: Final = "-o", "ConnectTimeout=10"
-"""Without it, a machine that is off would hold up the others for two minutes."""
-_CLOSE_S: Final = 15.0
-"""How long a machine may clean up, which includes stopping the remote command."""
+_CLOSE_S: Final = 15.0  # How long a machine may clean up, including stopping the remote command.
 
 
 class Message(msgspec.Struct, frozen=True, tag=True): ...
@@ -75,14 +72,12 @@ class WindowSize(Message, frozen=True):
 
 class Start(Message, frozen=True):
     command: list[bytes]
-    window: WindowSize | None = None
-    """The size of the command's terminal, or None for pipes."""
+    window: WindowSize | None = None  # The size of the command's terminal, or None for pipes.
     terminal_type: str = ""
 
 
 class Input(Message, frozen=True):
-    data: bytes
-    """Empty at the end of the input."""
+    data: bytes  # Empty at the end of the input.
 
 
 class InputTaken(Message, frozen=True):

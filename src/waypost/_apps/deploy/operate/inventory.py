@@ -20,10 +20,8 @@ class DeployedProgram(msgspec.Struct, frozen=True):
     source: str
     namespace: str
     name: str
-    version: str = ""
-    """The accepted version, or "" if the program was removed or has never been accepted."""
-    build: str = ""
-    """The ``build`` of the accepted version."""
+    version: str = ""  # The accepted one, or "" if the program was removed or never accepted.
+    build: str = ""  # That of the accepted version.
 
     @property
     def account(self) -> str:
@@ -39,8 +37,8 @@ class Selection(msgspec.Struct, frozen=True):
 
     namespace: str
     name: str
+    # Also selects the namespaces of an environment, such as `shop-staging` for `staging`.
     environment: str = ""
-    """Also selects the namespaces of an environment, such as ``shop-staging`` for ``staging``."""
 
     def includes(self, program: DeployedProgram) -> bool:
         if self.name not in ("", program.name):

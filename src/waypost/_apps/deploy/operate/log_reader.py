@@ -36,12 +36,11 @@ from waypost.errors import Rejected
 
 _UNIT: Final = re.compile(r"(?P<account>[^@]+)@(?P<version>.+)-(?P<replica>\w+)\.service")
 _FIELDS: Final = "MESSAGE,UNIT,_PID,_SYSTEMD_UNIT,_TRANSPORT"
+# The notice of journald that a unit has exceeded its rate limit.
 _DROPPED: Final = re.compile(r"Suppressed \d+ messages from (?:\S*/)?(?P<unit>\S+)")
-"""The notice of journald that a unit has exceeded its rate limit."""
-_NO_MATCH: Final = "No data available"
-"""The error of journalctl if no unit in the journal matches a pattern."""
+_NO_MATCH: Final = "No data available"  # journalctl's error if no unit matches a pattern.
+# Holds any line of a program's output, which journald cuts at 48 KiB, even as JSON numbers.
 _ENTRY_BYTES_MAX: Final = 2**20
-"""Holds any line of a program's output, which journald cuts at 48 KiB, even as JSON numbers."""
 
 _Entry = Mapping[str, Any]
 _Batches = Iterator[list[_Entry]]

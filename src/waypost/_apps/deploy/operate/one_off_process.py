@@ -30,10 +30,9 @@ from waypost._apps.deploy.operate.channel import (
 )
 from waypost.errors import WaypostError
 
+# Enough to empty a pipe or a terminal. A process that the command has left may write forever.
 _LAST_READS_MAX: Final = 64
-"""Enough to empty a pipe or a terminal. A process that the command has left may write forever."""
-_SIGNAL_CODE: Final = 128
-"""A shell reports this number plus that of the signal that has killed a command."""
+_SIGNAL_CODE: Final = 128  # A shell adds this to the number of the signal that killed a command.
 
 
 class OneOffProcess:

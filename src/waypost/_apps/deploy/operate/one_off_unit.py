@@ -32,12 +32,12 @@ from waypost._apps.deploy.systemctl import systemctl
 from waypost._apps.file.private_ports import PROXY_PORTS_VARIABLE
 from waypost.errors import Rejected
 
-_ONE_OFF_VERSION: Final = "exec"
-"""Stands in a transient unit's name where a replica has its version."""
-_STOP_S: Final = 5
-"""The time between SIGTERM and SIGKILL. Nobody receives the command's output any more."""
+_ONE_OFF_VERSION: Final = "exec"  # Takes the place of the version in a transient unit's name.
+_STOP_S: Final = 5  # From SIGTERM to SIGKILL. Nobody receives the command's output any more.
+# systemd connects before it starts the unit's process, so only a failed start takes this long.
 _CONNECT_S: Final = 30.0
-"""systemd connects before it starts the unit's process, so only a failed start takes this long."""
+
+# The settings in which a one-off command differs from a replica.
 _OWN_SETTINGS: Final = {
     "Type": "exec",
     "Restart": "no",
@@ -48,7 +48,6 @@ _OWN_SETTINGS: Final = {
     "OOMPolicy": "continue",  # The unit must survive its command to report the exit code.
     "StandardError": "journal",
 }
-"""The settings in which a one-off command differs from a replica."""
 
 
 def serve(channel: Channel) -> None:

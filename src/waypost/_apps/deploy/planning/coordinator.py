@@ -40,30 +40,27 @@ _READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECAS
 
 class DeployOptions(NamedTuple):
     timeout_s: float
+    # The folder, user and host of this deploy, which a deploy that waits for its lock shows.
     holder: str = ""
-    """The folder, user and host of this deploy, which a deploy that waits for its lock shows."""
+    # `--ssh`: The machines, for the commands that a message suggests.
     ssh_targets: Sequence[str] = ()
-    """``--ssh``: The machines, for the commands that a message suggests."""
-    environment: str = ""
-    """``--namespace``: The environment, or "" for production."""
-    is_dry: bool = False
-    """``--dry-run``: Only show what would change."""
+    environment: str = ""  # `--namespace`: The environment, or "" for production.
+    is_dry: bool = False  # `--dry-run`: Only show what would change.
+    # `--leave-data`: The programs that may move or leave the file without their data.
     leaves_data: Collection[str] = ()
-    """``--leave-data``: The programs that may move or leave the file without their data."""
+    # `--without`: The machines that may be left out although they still run programs.
     without: Collection[str] = ()
-    """``--without``: The machines that may be left out although they still run programs."""
+    # `--anyway`: Allow changes in a deployed folder, and the removal of a service in use.
     anyway: bool = False
-    """``--anyway``: Allow changes in a deployed folder, and the removal of a service in use."""
+    # `--now`: A new version only has to become healthy, even if it was rejected before.
     skips_canaries: bool = False
-    """``--now``: A new version only has to become healthy, even if it was rejected before."""
+    # `--restart`: The programs whose processes are replaced even if nothing has changed.
     restarted: Collection[str] = ()
-    """``--restart``: The programs whose processes are replaced even if nothing has changed."""
-    is_removal: bool = False
-    """``--remove``: Remove the whole application."""
+    is_removal: bool = False  # `--remove`: Remove the whole application.
+    # `--same-application`: Allow a folder in another place than the earlier releases.
     is_same_application: bool = False
-    """``--same-application``: Allow a folder in another place than the earlier releases."""
+    # `--from`: The machines are locked already, and have the release and its variables.
     shipping: Shipping | None = None
-    """``--from``: The machines are locked already, and have the release and its variables."""
 
 
 class Deploy:

@@ -23,8 +23,7 @@ class Fleet(NamedTuple):
 
     machines: dict[str, Machine]
     surveys: dict[str, Survey]
-    copies: tuple[str, ...] = ()
-    """The machines that have another machine's units. See ``recognition``."""
+    copies: tuple[str, ...] = ()  # The machines with another machine's units. See `recognition`.
 
     @property
     def lead(self) -> Machine:

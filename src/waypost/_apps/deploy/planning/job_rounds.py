@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from waypost._base.protocol.native.applications import ApplicationRecord
 
+# The entry of `successes` with the numbers of rounds, which every cluster version can store.
 ROUNDS: Final = "/rounds"
-"""The entry of ``successes`` with the numbers of rounds, which every cluster version can store."""
 
 type Cause = Literal["rollback", "removal"]
 

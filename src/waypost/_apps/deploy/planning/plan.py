@@ -33,13 +33,14 @@ from waypost.model import namespace_of, qualified
 class Plan(NamedTuple):
     """Everything that a deploy intends to do, with its steps in their order."""
 
+    # The record before the deploy, plus the job runs that an interrupted deploy did not record.
     record: ApplicationRecord
-    """The record before the deploy, plus the job runs that an interrupted deploy did not record."""
+
     attempt: Attempt
     steps: list[Step]
     warnings: list[str]
+    # Why the next forward deploy must repeat the jobs without a `version`, if it must.
     new_round: job_rounds.Cause | None = None
-    """Why the next forward deploy must repeat the jobs without a ``version``, if it must."""
 
 
 def make_plan(

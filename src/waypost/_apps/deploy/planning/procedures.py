@@ -31,16 +31,15 @@ from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.reports.traffic import REPORT_S
 from waypost.errors import Rejected, WaypostError
 
+# The time in which the last reports on a stopped version arrive, with a second for the network.
 _LAST_REPORTS_S: Final = REPORT_S + 1
-"""The time in which the last reports on a stopped version arrive, with a second for the network."""
+# The states of a verdict, other than "rejected", from the least to the most favorable.
 _WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
-"""The states of a verdict, other than "rejected", from the least to the most favorable."""
 
-_POLL_S: Final = 0.5
-"""The pause between two polls of a new version, which adds little to a start of several seconds."""
+_POLL_S: Final = 0.5  # Adds little to a new version's start of several seconds.
 
+# A service's step, with the verdict on each of its batches.
 type _Passed = tuple[Step, Sequence[Verdict]]
-"""A service's step, with the verdict on each of its batches."""
 
 
 class Releaser:
@@ -70,14 +69,14 @@ class Releaser:
         self.removed = set[str]()
         self.restarts = dict[str, list[str]]()
 
+        # The trials that are about to begin, with their machines.
         self._unannounced = list[tuple[Step, Sequence[str]]]()
-        """The trials that are about to begin, with their machines."""
+        # The trials on each machine, which one request has fetched for all steps of a turn.
         self._polled = dict[str, dict[str, Trial]]()
-        """The trials on each machine, which one request has fetched for all steps of a turn."""
+        # The services that have passed their trials, and wait for the rest of their wave.
         self._passed = dict[str, _Passed]()
-        """The services that have passed their trials, and wait for the rest of their wave."""
+        # The steps whose unchanged replicas were unhealthy, and get a second check at the end.
         self._doubtful = list[Step]()
-        """The steps whose unchanged replicas were unhealthy, and get a second check at the end."""
 
     def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""

@@ -27,29 +27,22 @@ from waypost._base.protocol.native.applications import (
 )
 from waypost.errors import Rejected
 
-_HISTORY_MAX: Final = 100
-"""The number of releases that a record remembers. Teams keep far fewer folders."""
-_REJECTIONS_MAX: Final = 10
-"""The number of rejections to remember for a service. The registry remembers as many."""
+_HISTORY_MAX: Final = 100  # The releases that a record remembers. Teams keep far fewer folders.
+_REJECTIONS_MAX: Final = 10  # Per service. The registry remembers as many.
+# Limits the removed programs, the rejected services, and the retired machines of a program.
 _NAMES_MAX: Final = 50
-"""The number of removed programs, of rejected services, and of retired machines of a program."""
-_JOBS_MAX: Final = 200
-"""The number of one-time jobs that a record remembers, which allows a new name in each release."""
+_JOBS_MAX: Final = 200  # The one-time jobs to remember. This allows a new name in each release.
 
 
-_ID_BYTES: Final = 8
-"""Enough that the records of two clusters never have the same id."""
+_ID_BYTES: Final = 8  # Enough that the records of two clusters never have the same id.
 
 
 class Attempt(NamedTuple):
     """The release folder of this deploy, and how it relates to the earlier deploys."""
 
-    release: RecordedRelease
-    """The folder's entry, with the revision that this deploy releases."""
-    is_rollback: bool
-    """Whether the folder is an accepted release that is older than one that is running now."""
-    is_changed: bool
-    """Whether the files differ from those of the folder's previous deploy."""
+    release: RecordedRelease  # The folder's entry, with the revision that this deploy releases.
+    is_rollback: bool  # The folder is an accepted release, and older than one that is running.
+    is_changed: bool  # Whether the files differ from those of the folder's previous deploy.
 
 
 class Shipping(NamedTuple):
@@ -57,10 +50,8 @@ class Shipping(NamedTuple):
 
     origin: str
     variables: str
-    is_rollback: bool
-    """Whether the user has asked for ``--rollback``, which no later rollback should undo."""
-    is_retry: bool
-    """Whether the release is the current one, and its deploy failed after it had been accepted."""
+    is_rollback: bool  # The user has asked for `--rollback`, which no later rollback should undo.
+    is_retry: bool  # The release is the current one, but its deploy failed after its acceptance.
 
 
 def newest_record(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:

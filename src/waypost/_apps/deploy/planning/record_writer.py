@@ -88,10 +88,8 @@ class RecordWriter:
         )
         self.stopping = stopping
 
-        self._departures = list[Departure]()
-        """The departures that the next write sends to the registry."""
-        self._written_s = 0.0
-        """The time of the latest attempt to write to the registry."""
+        self._departures = list[Departure]()  # Sent to the registry with the next write.
+        self._written_s = 0.0  # The time of the latest attempt to write to the registry.
 
     # The whole deploy
 

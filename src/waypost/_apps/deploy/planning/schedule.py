@@ -11,14 +11,12 @@ from typing import Final, Literal
 from waypost._apps.deploy.planning.plan import Plan
 from waypost._apps.deploy.planning.step import Step
 
+# A step yields this to continue without a pause, once the other steps have had their turn. The
+# steps that gather in the same turn form a wave, and can share a slow request to a machine.
 GATHER: Final = "gather"
-"""A step yields this to continue without a pause, once the other steps have had their turn.
 
-The steps that gather in the same turn form a wave, and can share a slow request to a machine.
-"""
-
+# A procedure that yields whenever it has to wait, and then returns a result.
 type Waiting[T] = Generator[Literal["gather"] | None, None, T]
-"""A procedure that yields whenever it has to wait, and then returns a result."""
 
 
 class Failed(Exception):

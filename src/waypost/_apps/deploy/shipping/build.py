@@ -37,22 +37,21 @@ from waypost._apps.file.variables import ENV_FILE, env_file_name
 from waypost.errors import Rejected
 
 _POLL_S: Final = 0.3
+# The bytes of output that one poll reads. A faster writer waits, which bounds root's work.
 _READ_MAX: Final = 2**20
-"""The bytes of output that one poll reads. A faster writer waits, which bounds root's work."""
-_LINE_MAX: Final = 1000
-"""The characters of a line that are shown."""
+_LINE_MAX: Final = 1000  # The characters of a line that are shown.
 _FIRST_LINES: Final = 5000
-_LAST_LINES: Final = 200
-"""The lines that are shown of a flood, whose end usually has the error."""
+_LAST_LINES: Final = 200  # The lines that are shown of a flood, whose end usually has the error.
+
+# A shorter value, such as "1", is no secret, and masking it would garble all output.
 _SECRET_MIN: Final = 4
-"""A shorter value, such as "1", is no secret, and masking it would garble all output."""
+
 _URL_PASSWORD: Final = re.compile(r"://[^:/@\s]*:([^@\s]+)@")
+# Matches what would steer the user's terminal.
 _CONTROLS: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""Matches what would steer the user's terminal."""
+# The bytes of a protected file that are compared, which is more than a valid one has.
 _COMPARED_MAX: Final = 2**24
-"""The bytes of a protected file that are compared, which is more than a valid one has."""
-_NOT_FOUND: Final = 127
-"""The shell's exit code for a missing command."""
+_NOT_FOUND: Final = 127  # The shell's exit code for a missing command.
 _SETTINGS: Final = (
     *units.RESTRICTIONS,
     "Type=exec",
@@ -81,18 +80,17 @@ for python in .venv/bin/python */.venv/bin/python; do
 done >/dev/null 2>&1
 exit 0
 """
+
+# Waits for the end of its input, which comes even if the deploy is killed, and ends the build.
 _WATCHER: Final = (
     'read -r line; rm -rf -- "$1"; systemctl stop -- "$2"; systemctl reset-failed "$2"'
 )
-"""Waits for the end of its input, which comes even if the deploy is killed, and ends the build."""
 
 
 class BuildState(msgspec.Struct, frozen=True):
     state: Literal["running", "done", "failed"]
-    lines: tuple[str, ...] = ()
-    """The output since the previous poll."""
-    why: str = ""
-    """For a failed build, whole sentences with the problem and the fix."""
+    lines: tuple[str, ...] = ()  # The output since the previous poll.
+    why: str = ""  # For a failed build, whole sentences with the problem and the fix.
 
 
 def ensure_builder(source: str) -> None:

@@ -13,15 +13,15 @@ from waypost._apps.deploy.shipping.selection import File, Selection
 from waypost.errors import Rejected, WaypostError
 
 _BATCH_BYTES_MIN: Final = 2**16
+# How long a request should take. Heartbeats wait behind it, also on a slow connection.
 _REQUEST_S: Final = 1.0
-"""How long a request should take. Heartbeats wait behind it, also on a slow connection."""
-_LISTED_BYTES: Final = 60
-"""An upper bound for the size of a ``File`` in a request, without its path."""
+_LISTED_BYTES: Final = 60  # An upper bound for the size of a `File` in a request, without its path.
+
+# Limits the contents that a machine copies from its earlier release between lines of progress.
 _OFFERED_BYTES_MAX: Final = 2**28
-"""Limits the contents that a machine copies from its earlier release between lines of progress."""
+
 _SAMPLE_BYTES: Final = 2**15
-_RATIO_MAX: Final = 0.9
-"""Compression pays if it shrinks a sample to this share of its size."""
+_RATIO_MAX: Final = 0.9  # Compression pays if it shrinks a sample to this share of its size.
 _PROGRESS_S: Final = 5.0
 
 

@@ -11,6 +11,7 @@ from waypost._apps.deploy.manifests import shown_path
 from waypost._base.os.terminal import sentence, visible
 from waypost.errors import Invalid
 
+# Git sets some of these for a hook, where they would describe a submodule as its parent.
 _LOCATING_VARIABLES: Final = (
     "GIT_CEILING_DIRECTORIES",
     "GIT_COMMON_DIR",
@@ -19,7 +20,7 @@ _LOCATING_VARIABLES: Final = (
     "GIT_OBJECT_DIRECTORY",
     "GIT_WORK_TREE",
 )
-"""Git sets some of these for a hook, where they would describe a submodule as its parent."""
+
 _SUBMODULE_MODE: Final = b"160000"
 _LINK_MODE: Final = b"120000"
 _PATHS_PER_CALL: Final = 200  # A command line has a limited length.
@@ -29,12 +30,9 @@ class Listing(NamedTuple):
     """The paths that Git knows below a folder, relative to it. Some may have been deleted."""
 
     tracked: list[bytes]
-    submodules: dict[bytes, bytes]
-    """The recorded commit of each submodule."""
-    untracked: list[bytes]
-    """The paths that are not ignored. That of a nested repository ends with "/"."""
-    has_hidden_edit: bool
-    """Whether a file has changed that ``git status`` was told not to look at."""
+    submodules: dict[bytes, bytes]  # The recorded commit of each submodule.
+    untracked: list[bytes]  # The paths that are not ignored. A nested repository's ends with "/".
+    has_hidden_edit: bool  # Whether a file has changed that `git status` was told not to look at.
 
 
 def is_in_repository(folder: Path) -> bool:

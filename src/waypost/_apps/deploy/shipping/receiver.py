@@ -40,20 +40,19 @@ from waypost._base.user_files import read_user_file
 from waypost._client.admin import read_application
 from waypost.errors import Denied, Invalid, Rejected, Unauthenticated
 
+# Matches the name of an application and its environment. Root makes it a part of paths.
 _SOURCE: Final = re.compile(r"[a-z][a-z0-9_-]*(\.[a-z0-9_-]+)?")
-"""Matches the name of an application and its environment. Root makes it a part of paths."""
+
 _PASS_FILE: Final = "Pass the application's variables with --env-file."
 
 
 class Unfinished(msgspec.Struct, frozen=True):
     """A command that has begun, and has not succeeded. The record misses its copy and its build."""
 
-    target: str = ""
-    """The release that the command deploys, or "" before that is known."""
+    target: str = ""  # The release that the command deploys, or "" before that is known.
+    # The release that `--rollback` deploys next. That is `target` if this is a rollback.
     return_to: str = ""
-    """The release that ``--rollback`` deploys next. That is ``target`` if this is a rollback."""
-    completed: int = 0
-    """The ``completed`` of the record when the command began."""
+    completed: int = 0  # The `completed` of the record when the command began.
 
 
 class History(msgspec.Struct, frozen=True):
@@ -62,10 +61,8 @@ class History(msgspec.Struct, frozen=True):
     state: ApplicationState
     copy: ApplicationRecord | None
     unfinished: Unfinished | None
-    key: str
-    """The secret for hashes of variables, as the cluster secret gives it today."""
-    stored_key: str
-    """The secret that earlier deploys have used on this machine, or ""."""
+    key: str  # The secret for hashes of variables, as the cluster secret gives it today.
+    stored_key: str  # The secret that earlier deploys have used on this machine, or "".
 
 
 class Receiver(Machine):

@@ -40,24 +40,21 @@ from waypost._base.os.terminal import visible
 from waypost._base.protocol.native.applications import environment_of
 from waypost.errors import Invalid, Rejected, WaypostError
 
-DATA_BYTES_MAX: Final = 4 * 2**20
-"""The most that one ``write`` may carry, without compression."""
+DATA_BYTES_MAX: Final = 4 * 2**20  # The most that one `write` may carry, without compression.
 _NAME: Final = re.compile(r"[0-9a-f]{12}")
 _MODES: Final = {"file": stat.S_IFREG | 0o644, "executable": stat.S_IFREG | 0o755}
 _SPECIAL_NAMES: Final = frozenset((b"", b".", b".."))
-_TARGET_BYTES_MAX: Final = 4095
-"""The longest target of a link on Linux."""
+_TARGET_BYTES_MAX: Final = 4095  # The longest target of a link on Linux.
 _WORKING_DIRECTORY: Final = re.compile(r"^WorkingDirectory=(.+)$", re.MULTILINE)
+# Matches a space or another special character in the table of mounts.
 _ESCAPE: Final = re.compile(rb"\\([0-7]{3})")
-"""Matches a space or another special character in the table of mounts."""
 
 
 class _Claim(msgspec.Struct, frozen=True):
     commit: str
     has_build: bool
     is_complete: bool = False
-    configuration: bytes = b""
-    """The digest of services.toml, which no manifest lists."""
+    configuration: bytes = b""  # The digest of services.toml, which no manifest lists.
 
 
 class Releases:
@@ -70,8 +67,7 @@ class Releases:
         self._claims = self._state.directory / "releases"
         self._directory = root / units.releases_folder(source).relative_to("/")
         self._copy: _Copy | None = None
-        self._new_name = ""
-        """The release that ``begin`` has created, until it is complete."""
+        self._new_name = ""  # The release that `begin` has created, until it is complete.
 
     def folder_of(self, name: str) -> str:
         return str(self._folder(name))
@@ -312,21 +308,17 @@ class _Copy:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.base: _Base | None = None
-        self.entries = dict[bytes, Entry]()
-        """The files for the manifest."""
-        self.configuration = b""
-        """The digest of services.toml as it has arrived."""
+        self.entries = dict[bytes, Entry]()  # The files for the manifest.
+        self.configuration = b""  # The digest of services.toml as it has arrived.
         self.is_finished = False
 
         self._prefix = os.fsencode(folder) + b"/"
         self._paths = set[bytes]()
         self._directories = {b""}
-        self._targets = dict[bytes, bytes]()
-        """The target of each link, as far as it has arrived."""
+        self._targets = dict[bytes, bytes]()  # The target of each link, as far as it has arrived.
         self._awaited = deque[File]()
         self._awaited_bytes = 0
-        self._offset = 0
-        """How much of the first awaited file has arrived."""
+        self._offset = 0  # How much of the first awaited file has arrived.
         self._digest = hashlib.sha256()
 
     def offer(self, files: list[File]) -> list[int]:

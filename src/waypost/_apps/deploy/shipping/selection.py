@@ -28,14 +28,14 @@ from waypost.errors import Invalid
 __all__ = ["File", "Selection", "origin_of", "select"]
 
 _LIBRARY_FOLDERS: Final = b".venv", b"node_modules"
-_DATA_FOLDER: Final = b".waypost"
-"""``waypost up`` keeps the laptop's databases there."""
+_DATA_FOLDER: Final = b".waypost"  # `waypost up` keeps the laptop's databases there.
+
+# Python rewrites it on the laptop, which would make a new release of the same code.
 _BYTECODE_FOLDER: Final = b"__pycache__"
-"""Python rewrites it on the laptop, which would make a new release of the same code."""
+
 _LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/v1"
 _CHUNK_BYTES: Final = 1 << 20
-_LINKS_FOLLOWED_MAX: Final = 40
-"""The number of links that Linux follows in one path."""
+_LINKS_FOLLOWED_MAX: Final = 40  # As many as Linux follows in one path.
 _NAMES_SHOWN_MAX: Final = 20
 _PROGRESS_S: Final = 3.0
 
@@ -50,27 +50,21 @@ _REASONS: Final[dict[_Reason, str]] = {
 class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A file or a symbolic link of a release."""
 
-    path: bytes
-    """The path in the project's folder, with "/" between its parts."""
+    path: bytes  # The path in the project's folder, with "/" between its parts.
     kind: Literal["file", "executable", "link"]
-    digest: bytes
-    """The SHA-256 of the contents, or of ``b"link to "`` and the target."""
-    size: int
-    """The length of the contents or of the target, in bytes."""
+    digest: bytes  # The SHA-256 of the contents, or of `b"link to "` and the target.
+    size: int  # Of the contents or of the target, in bytes.
 
 
 class Selection(NamedTuple):
     """The files of a release, and how they were chosen."""
 
     folder: Path
-    files: list[File]
-    """The files, sorted by path."""
-    digest: str
-    """The hexadecimal SHA-256 of the files' paths, kinds and digests."""
-    commit: str
-    """A text such as "3f9a1c2" or "3f9a1c2 with changes", or "" without a commit."""
+    files: list[File]  # Sorted by path.
+    digest: str  # The hexadecimal SHA-256 of the files' paths, kinds and digests.
+    commit: str  # A text such as "3f9a1c2" or "3f9a1c2 with changes", or "" without a commit.
+    # The lines about the untracked files that are sent, and about those that are left out.
     notes: tuple[str, ...] = ()
-    """The lines about the untracked files that are sent, and about those that are left out."""
 
     def lines(self) -> list[str]:
         """Return what the command prints. The lines have no control characters."""
@@ -160,12 +154,9 @@ class _Selector:
         self._bytes_read = 0
 
         self._files = dict[bytes, File]()
-        self._targets = dict[bytes, bytes]()
-        """The target of each link among the files."""
-        self._left_out = dict[bytes, _Reason]()
-        """The path of a folder ends with "/"."""
-        self._untracked = list[bytes]()
-        """The files that are sent only because Git does not ignore them."""
+        self._targets = dict[bytes, bytes]()  # The target of each link among the files.
+        self._left_out = dict[bytes, _Reason]()  # The path of a folder ends with "/".
+        self._untracked = list[bytes]()  # The files sent only because Git does not ignore them.
         self._pointers = set[bytes]()  # The files that begin like a pointer of Git LFS.
         self._moved_submodules = list[bytes]()
         self._has_hidden_edit = False

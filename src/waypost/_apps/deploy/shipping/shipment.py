@@ -39,8 +39,8 @@ from waypost._base.protocol.native.placements import kept_releases
 from waypost._base.user_files import read_user_file
 from waypost.errors import Invalid, Rejected, WaypostError
 
+# The length of a release's name. Two of a thousand releases are equal once in 500 million.
 _NAME_DIGITS: Final = 12
-"""The length of a release's name. Two of a thousand releases are equal once in 500 million."""
 
 
 class BuildFailed(Rejected):
@@ -51,10 +51,8 @@ class Project(NamedTuple):
     """The user's folder, and the variables of ``--env-file`` if that is given."""
 
     folder: Path
-    text: str
-    """The contents of services.toml."""
-    source: str
-    """The application's name, with its environment."""
+    text: str  # The contents of services.toml.
+    source: str  # The application's name, with its environment.
     origin: str
     configuration: Configuration
     env_file: Path | None
@@ -118,14 +116,16 @@ class Shipment:
 
         self._key = self._choose_key(history)
         earlier = self._unfinished.return_to if self._unfinished else ""
+        # The current release, unless its command failed after it had been accepted.
         self._last_success = earlier or self._record.current
-        """The current release, unless its command failed after it had been accepted."""
+
+        # The hash of the `--env-file` that is in force once the release is recorded.
         self._variables_hash = self._record.variables
-        """The hash of the ``--env-file`` that is in force once the release is recorded."""
+
         self._env_paths = _env_paths(project, self._lead.env_paths())
         self._folder = ""
+        # The machines that delete the release at the end, because no deploy will use it.
         self._discarded = list[Receiver]()
-        """The machines that delete the release at the end, because no deploy will use it."""
 
     def prepare(self) -> Deploy:
         """Put the release on the machines, and return its deploy, which has passed all checks.

@@ -34,10 +34,10 @@ class Share(msgspec.Struct, frozen=True):
     """The part of an ``--env-file`` that one machine has."""
 
     values: dict[str, str] = {}
+    # All names in the file. Without them, a variable that was not sent would get its default.
     names: frozenset[str] = frozenset()
-    """All names in the file. Without them, a variable that was not sent would get its default."""
+    # Where this file and the earlier ones were in the project, so that no release has them.
     paths: tuple[str, ...] = ()
-    """Where this file and the earlier ones were in the project, so that no release has them."""
 
 
 def read_variables(file: Path) -> Environment:
