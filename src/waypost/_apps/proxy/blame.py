@@ -10,38 +10,34 @@ from typing import Literal, NamedTuple
 from waypost._base.protocol.reports.traffic import PATIENCE_S
 
 Side = Literal["caller", "instance"]
+# The state of a request's body. It waits for an instance that does not read, or owes a 100.
 Upload = Literal["complete", "waits_for_caller", "waits_for_instance"]
-"""The state of a request's body. It waits for an instance that does not read, or owes a 100."""
-Cause = Literal["caller", "instance", "wait", "deadline"]
-"""The reason why an attempt has ended early.
 
-- "caller": The caller is responsible, so nothing counts against the instance.
-- "instance": The attempt counts as a failure of the instance.
-- "wait": The caller has stopped waiting. Only a long wait counts against the instance.
-- "deadline": The deadline has passed after the head of a gRPC response, but before any message.
-  Only the duration counts against the instance.
-"""
+# The reason why an attempt has ended early:
+# - "caller": The caller is responsible, so nothing counts against the instance.
+# - "instance": The attempt counts as a failure of the instance.
+# - "wait": The caller has stopped waiting. Only a long wait counts against the instance.
+# - "deadline": The deadline has passed after the head of a gRPC response, but before any message.
+#   Only the duration counts against the instance.
+Cause = Literal["caller", "instance", "wait", "deadline"]
 
 
 class Ending(NamedTuple):
     """The facts about an attempt that has ended before its response was complete."""
 
-    by: Side
-    """The side that has ended the attempt. The instance also ends it by exceeding a time limit."""
-    has_response: bool
-    """Whether the caller has received the head of the response."""
+    by: Side  # The side that has ended it. The instance also does so by exceeding a time limit.
+    has_response: bool  # Whether the caller has received the head of the response.
     upload: Upload = "complete"
-    upload_idle_s: float = 0.0
-    """The time since the latest part of the request was sent."""
+    upload_idle_s: float = 0.0  # The time since the latest part of the request was sent.
     is_half_closed: bool = False
-    had_slow_caller: bool = False
-    """Whether the response has ever had to wait for the caller."""
+    had_slow_caller: bool = False  # Whether the response has ever had to wait for the caller.
+
+    # Whether silence is normal, as in an event stream or a gRPC stream that only a caller ends.
     may_pause: bool = False
-    """Whether silence is normal, as in an event stream or a gRPC stream that only a caller ends."""
+
     is_malformed: bool = False
     has_expired: bool = False
-    has_message: bool = False
-    """Whether a gRPC response has had any data after its head."""
+    has_message: bool = False  # Whether a gRPC response has had any data after its head.
 
 
 def cause_of(ending: Ending, limit_s: float = inf) -> Cause:

@@ -25,13 +25,13 @@ from waypost._client.balance.outcome import Outcome
 
 log = SafeLogger("waypost.client")
 
-LOG_EVERY_S: Final = 10.0
-"""The minimum time between warnings of one type, so that failing calls cannot flood the log."""
+LOG_EVERY_S: Final = 10.0  # Per type of warning, so that failing calls cannot flood the log.
 _NO_FILES: Final = (
     "The proxy cannot accept connections, because it has too many open files. Raise its limit with "
     "'ulimit -n'."
 )
 
+# The HTTP status of each type, and the outcome of an attempt that ends with it.
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_request_error": (400, "client_error"),
     "http_request_denied": (403, "client_error"),
@@ -48,13 +48,14 @@ _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_protocol_error": (502, "failed_after_sending"),
     "http_response_timeout": (504, "failed_after_sending"),
 }
-"""The HTTP status of each type, and the outcome of an attempt that ends with it."""
+
+# The types whose gRPC status is not UNAVAILABLE.
 _GRPC_CODES: Final = {
     "http_request_error": "INTERNAL",
     "http_request_denied": "PERMISSION_DENIED",
     "http_response_timeout": "DEADLINE_EXCEEDED",
 }
-"""The types whose gRPC status is not UNAVAILABLE."""
+
 _CHECK_INSTANCE: Final = (
     "Check that the instance runs, and that this machine can reach its address."
 )
@@ -78,8 +79,7 @@ _STREAM_ERRORS: Final = {
     "withdrawn": "The proxy has ended this call to an instance, because {}. Call again.",
 }
 
-LINES_MAX: Final = 10
-"""The number of different errors of one type that are logged per ``LOG_EVERY_S``."""
+LINES_MAX: Final = 10  # The different errors of one type that are logged per `LOG_EVERY_S`.
 
 
 class LoopErrors:
@@ -226,8 +226,10 @@ class VisitorErrors:
 
     def __init__(self, upstream: str) -> None:
         self._upstream = upstream
+
+        # The references of the current interval, by the type and then the text of the error.
         self._references: dict[str, dict[str, str]] = {}
-        """The references of the current interval, by the type and then the text of the error."""
+
         self._began_s = -inf
 
     def mask(self, error: ProxyError) -> ProxyError:

@@ -41,16 +41,17 @@ from waypost._base.protocol.reports.statuses import RESET
 from waypost._client.calls.open_body import OpenBody, OpenWebSocket
 from waypost._client.calls.reuse import is_event_stream
 
+# The largest body that is kept for another attempt. It covers ordinary API requests.
 RETRY_BYTES_MAX: Final = BUFFER_BYTES
-"""The largest body that is kept for another attempt. It covers ordinary API requests."""
+# The header in which the proxy names the intended instance. Any other value is removed.
 TARGET: Final = TARGET_HEADER.encode()
-"""The header in which the proxy names the intended instance. Any other value is removed."""
+
+# The headers that the proxy checks or writes. Some servers merge trailers into the headers.
 _NOT_IN_TRAILERS: Final = frozenset((
     TARGET, b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
 ))  # fmt: skip
-"""The headers that the proxy checks or writes. Some servers merge trailers into the headers."""
-_CONTINUE: Final = 100
-"""The interim status that lets a caller with ``Expect: 100-continue`` send its body."""
+
+_CONTINUE: Final = 100  # This status lets a caller with `Expect: 100-continue` send its body.
 
 
 class CallTunnel(Tunnel):
@@ -160,8 +161,10 @@ class Forwarder:
         self.has_whole_upload = False
         self.is_half_closed = False
         self.awaits_continue = False
+
+        # The body so far. It is discarded once an attempt sends more than `kept_bytes_max`.
         self._body: list[bytes] = []
-        """The body so far. It is discarded once an attempt sends more than ``kept_bytes_max``."""
+
         self._trailers: Sequence[Header] = ()
 
         self._task: asyncio.Task[None] | None = None
@@ -354,8 +357,7 @@ class Attempt:
         tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 
-    _head_part: Part[Response]
-    """The part with the head of the response, which is held until the call accepts it."""
+    _head_part: Part[Response]  # The response's head, which is held until the call accepts it.
     tunnel: CallTunnel | None = None
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
@@ -366,8 +368,7 @@ class Attempt:
         self.error: StreamError | None = None
         self.open_body: OpenBody | None = None
         self.sent_s = 0.0
-        self._received_s = 0.0
-        """The time at which the latest part of an unfinished response arrived."""
+        self._received_s = 0.0  # When the latest part of an unfinished response arrived.
         self.has_whole_response = False
         self._had_slow_caller = False
 

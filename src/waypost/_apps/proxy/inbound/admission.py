@@ -34,28 +34,24 @@ from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost.errors import WaypostError
 from waypost.model import InstanceId, ServiceName
 
+# The remembered callers with a certificate. The limit keeps a report small.
 _IDENTITIES_MAX: Final = 200
-"""The number of remembered callers with a certificate, which keeps a report small."""
-_ADDRESSES_MAX: Final = 20
-"""The number of remembered plaintext callers."""
+_ADDRESSES_MAX: Final = 20  # The remembered plaintext callers.
 
-POLL_S: Final = 2.0
-"""The time between polls, so that a revocation takes effect in five seconds despite a lost poll."""
-_PAUSE_S: Final = 0.1
-"""The minimum time between polls, so that callers cannot flood the registry."""
+POLL_S: Final = 2.0  # A revocation takes effect in five seconds, even if a poll is lost.
+_PAUSE_S: Final = 0.1  # The minimum time between polls, so that callers cannot flood the registry.
+# How long an unknown caller waits for a poll, which is less than any caller's connect timeout.
 _REFRESH_S: Final = 0.4
-"""How long an unknown caller waits for a poll, which is less than any caller's connect timeout."""
 
 
 class Peer(NamedTuple):
     """The other side of a connection. A plaintext caller has only an address."""
 
     address: str
-    name: str = ""
-    """The name in the certificate, which is that of an identity or of one of its holders."""
+    name: str = ""  # The name in the certificate: that of an identity, or of one of its holders.
     stamp: str = ""
+    # The certificate's issuer, by which the proxy finds callers that it no longer trusts.
     issuer: object = None
-    """The issuer of the certificate, by which the proxy finds callers that it no longer trusts."""
 
     @property
     def identity(self) -> str:
@@ -69,8 +65,8 @@ class _Seen(NamedTuple):
     was_verified: bool
 
 
+# A caller's name and stamp, or the address and an empty stamp for a plaintext caller.
 _Key = tuple[str, str]
-"""A caller's name and stamp, or the address and an empty stamp for a plaintext caller."""
 
 
 def _least_important(seen: dict[_Key, _Seen]) -> _Key:
@@ -116,25 +112,21 @@ class Authorizer:
         self._logged_is_enforced: bool | None = None
 
         self._cache = CredentialCache(core.options, core.cache, ".admission")
+        # The connection to the registry at the time of the latest write to the cache.
         self._saved_connection: object = None
-        """The connection to the registry at the time of the latest write to the cache."""
-        self._saved_s = -inf
-        """The wall-clock time of that write."""
+        self._saved_s = -inf  # The wall-clock time of that write.
         self.admission = self._load()
         self.error: WaypostError | None = None
         self.is_settled = asyncio.Event()
 
-        self._is_due = asyncio.Event()
-        """An event that ends the wait between two polls early."""
-        self._next_poll = asyncio.Event()
-        """An event that is set at the end of the next poll that begins."""
+        self._is_due = asyncio.Event()  # Ends the wait between two polls early.
+        self._next_poll = asyncio.Event()  # Set at the end of the next poll that begins.
+        # The names and stamps that have waited for a poll since the admission changed.
         self._have_waited: set[tuple[str, str]] = set()
-        """The names and stamps that have waited for a poll since the admission changed."""
 
+        # The recent callers with a certificate, the oldest first.
         self._identities: dict[_Key, _Seen] = {}
-        """The recent callers with a certificate, the oldest first."""
-        self._addresses: dict[_Key, _Seen] = {}
-        """The recent plaintext callers, the oldest first."""
+        self._addresses: dict[_Key, _Seen] = {}  # The recent plaintext callers, the oldest first.
         self.instance: tuple[InstanceId, int] = "", 0
         self.bypasses: tuple[int, ...] = ()
         self.is_open_to_neighbors = False

@@ -31,20 +31,21 @@ from waypost._base.protocol.calls.call_target import MISDIRECTED, REJECTED_HEADE
 from waypost._client.calls import access_log
 lazy from waypost._base.net.http.h2_server import Http2Server
 
+# How long input is discarded after a response, because a reset could overtake the response.
 _DISCARD_S: Final = 2.0
-"""How long input is discarded after a response, because a reset could overtake the response."""
+# How long a refused HTTP/2 connection stays open. The caller's next one is checked again.
 _HTTP2_S: Final = 1.0
-"""How long a refused HTTP/2 connection stays open. The caller's next one is checked again."""
+
+# How long a refused caller may take to send its request and to read the response.
 _REFUSED_S_MAX: Final = 10.0
-"""How long a refused caller may take to send its request and to read the response."""
+
 _HTTP1_REQUEST: Final = re.compile(rb"[A-Z-]{1,20} (/|\*|https?://)")
 
+# The handshakes that begin in one iteration of the loop, so that open connections keep flowing.
 _HANDSHAKES_PER_TURN: Final = 4
-"""The handshakes that begin in one iteration of the loop, so that open connections keep flowing."""
+# The pause that counts as the end of an upload. It covers a retransmission in a datacenter.
 _LINGER_S: Final = 0.25
-"""The pause that counts as the end of an upload. It covers a retransmission in a datacenter."""
-_LINGER_S_MAX: Final = 10.0
-"""How long the rest of an upload is discarded, which is enough for a gigabyte."""
+_LINGER_S_MAX: Final = 10.0  # How long the rest of an upload is discarded: enough for a gigabyte.
 _CONNECT_FIXES: Final[dict[int | None, str]] = {
     errno.ECONNREFUSED: "Check the program's log.",
     errno.ETIMEDOUT: "Check whether it is frozen or overloaded.",
@@ -115,8 +116,7 @@ class _Refusing(Connection):
     """An HTTP server that refuses every request."""
 
     refusal: ProxyError
-    rejected_target: str
-    """The name of this instance if the caller may try another one, or else ""."""
+    rejected_target: str  # The name of this instance if the caller may try another one, or else "".
     timers: list[asyncio.TimerHandle]
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -301,8 +301,7 @@ class _LingeringTunnel(Tunnel):
     """
 
     _timer: asyncio.TimerHandle | None = None
-    _lingers_until_s = inf
-    """The time at which the discarding ends, even if the upload has not."""
+    _lingers_until_s = inf  # The discarding ends then, even if the upload has not.
 
     def pass_end(self, origin: TunnelEnd, sink: TunnelEnd) -> None:
         """Close ``sink`` because ``origin`` has ended, but let a caller finish its upload."""

@@ -12,14 +12,12 @@ from typing import Final, NamedTuple
 
 from waypost._base.net.host_names import address_family
 
-CHECKS_PATH: Final = "/.waypost/checks/"
-"""The start of the secret path of each health check."""
-_CONNECT_S: Final = 5.0
-"""The time limit for connecting to the program, whose accept queue may be full."""
+CHECKS_PATH: Final = "/.waypost/checks/"  # The start of the secret path of each health check.
+_CONNECT_S: Final = 5.0  # The program's accept queue may be full.
 _IP_BIND_ADDRESS_NO_PORT: Final = 24  # See ip(7). A Python built on old headers lacks the name.
 
+# Runs a health check, and returns the HTTP response for the node, or no bytes for a reset.
 Probe = Callable[[], Awaitable[bytes]]
-"""Runs a health check, and returns the HTTP response for the node, or no bytes for a reset."""
 
 
 class LocalRoute(NamedTuple):

@@ -30,10 +30,8 @@ from waypost._client.lifecycle.settings import LOOK_S
 from waypost.errors import WaypostError
 from waypost.model import ServiceName
 
-_IDLE_S: Final = 2.0
-"""How long a connection without output may stay after the program has exited."""
-_FLUSH_S_MAX: Final = 60.0
-"""How long a slow caller may take to read the program's last output after the program's exit."""
+_IDLE_S: Final = 2.0  # How long a connection without output may stay after the program has exited.
+_FLUSH_S_MAX: Final = 60.0  # For a slow caller to read the last output after the program's exit.
 _PROTOCOLS: Final = mutual_tls.PROXIED, mutual_tls.HTTP1, mutual_tls.HTTP2
 
 
@@ -50,8 +48,7 @@ class InboundProxy:
         )
         self._entrance = Entrance(self.authorizer)
         self._server: asyncio.Server | None = None
-        self._fingerprints = "", ""
-        """The fingerprints of the cluster's secrets. A change needs a new certificate."""
+        self._fingerprints = "", ""  # Of the cluster's secrets. A change needs a new certificate.
         self._certificates.on_change.append(self._on_certificate)
         self._on_certificate()
         self._tasks = (

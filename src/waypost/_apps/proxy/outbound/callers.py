@@ -24,14 +24,14 @@ from waypost._client.calls.route import Route
 lazy from waypost._apps.proxy.outbound.http2_caller import Http2Caller
 
 _RPC_TYPES: Final = grpc.CONTENT_TYPE, connect.CONTENT_TYPE
+
+# The size of the headers above which an HTTP/2 request uses a separate pool of connections. nginx
+# ends a whole connection, with all of its other requests, if one header exceeds 8 KiB.
 _LARGE_HEAD_BYTES: Final = 8_000
-"""The size of the headers above which an HTTP/2 request uses a separate pool of connections.
 
-nginx ends a whole connection, with all of its other requests, if one header exceeds 8 KiB.
-"""
-
+# How long a new connection may be silent before a warning. HTTP clients send a request at once.
 _SILENT_S: Final = 3.0
-"""How long a new connection may be silent before a warning. HTTP clients send a request at once."""
+
 _SILENT_CALLER: Final = (
     "A caller has connected, but has sent no HTTP request. If it speaks another protocol, such as "
     "MySQL, write the upstream with tcp://."
@@ -115,8 +115,7 @@ class NewCaller(Connection):
         super().__init__(port.connections)
         self._port = port
         self._input = b""
-        self._undecided_s = 0
-        """The seconds for which the input has been too short to show the version."""
+        self._undecided_s = 0  # How long the input has been too short to show the version.
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)

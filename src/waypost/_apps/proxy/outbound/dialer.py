@@ -28,10 +28,10 @@ from waypost._base.protocol.access.mutual_tls import (
 )
 from waypost._base.protocol.calls.destinations import Destination
 
+# The length of an inbound proxy's status line, which fits a reason with the longest names.
 _STATUS_BYTES_MAX: Final = 2_048
-"""The length of an inbound proxy's status line, which fits a reason with the longest names."""
+# How often a failed handshake is repeated, if its first message (the hello) may have been late.
 _LATE_HELLOS_MAX: Final = 2
-"""How often a failed handshake is repeated, if its first message (the hello) may have been late."""
 
 
 class Dialer:

@@ -32,24 +32,21 @@ from waypost._client.calls.open_body import OpenBody
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall
 
-_NO_STATUS: Final = grpc.Status("INTERNAL")
-"""The status that a gRPC client reports for a response that has none."""
+_NO_STATUS: Final = grpc.Status("INTERNAL")  # What a gRPC client reports if a response has none.
 
+# The largest request that is kept for another attempt. gRPC's C core keeps as much for its own
+# retries on a direct connection. It does not repeat a stream that the proxy refuses, so the proxy
+# has to be able to retry a request of that size itself.
 KEPT_BYTES_MAX: Final = 256 << 10
-"""The largest request that is kept for another attempt.
 
-gRPC's C core keeps as much for its own retries on a direct connection. It does not repeat a stream
-that the proxy refuses, so the proxy has to be able to retry a request of that size itself.
-"""
+# How long before its deadline a call counts as expired, but at most a tenth of its timeout. The
+# caller's timer has started before the proxy's, so it also fires earlier.
 _DEADLINE_MARGIN_S: Final = 0.05
-"""How long before its deadline a call counts as expired, but at most a tenth of its timeout.
 
-The caller's timer has started before the proxy's, so it also fires earlier.
-"""
+# The delay in the proxy below which an instance gets the caller's timeout unchanged.
 _NEGLIGIBLE_S: Final = SHORTEST_S
-"""The delay in the proxy below which an instance gets the caller's timeout unchanged."""
+# The content types of gRPC-Web and Connect, which any HTTP server can serve.
 _WEB_CONTENT_TYPES: Final = b"application/grpc-web", connect.CONTENT_TYPE
-"""The content types of gRPC-Web and Connect, which any HTTP server can serve."""
 
 
 class GrpcAttempt(Attempt):
@@ -119,8 +116,8 @@ class GrpcAttempt(Attempt):
 class WebAttempt(GrpcAttempt):
     """Also finds a status at the end of the body, where gRPC-Web and Connect put it."""
 
+    # The reader of the frame that has the status, or None if the response has no such frame.
     _last_frame: grpc.LastFrame | None = None
-    """The reader of the frame that has the status, or None if the response has no such frame."""
 
     def on_part(self, part: Part[Response]) -> None:
         if part.head is not None and grpc.is_web(part.head):

@@ -32,21 +32,17 @@ from waypost._client.calls.call import CONNECT_S
 from waypost._client.calls.route import Route
 
 WATCH: Final = b"/grpc.health.v1.Health/Watch"
+# The two `HealthCheckResponse` messages, encoded as protobuf and with their prefixes.
 SERVING = b"\0\0\0\0\2\x08\x01"
 NOT_SERVING = b"\0\0\0\0\2\x08\x02"
-"""The two ``HealthCheckResponse`` messages, encoded as protobuf and with their prefixes."""
-_PREFIX_BYTES: Final = 5
-"""A message begins with one byte of flags, and four bytes with its length."""
-POLL_S: Final = 5.0
-"""The time between polls while the service serves. Each costs one short call."""
-RETRY_S: Final = 0.5
-"""The time between polls while the service is not serving."""
-_REQUEST_POLL_S: Final = RETRY_S / 10
-"""How often to look for the end of the caller's request."""
+_PREFIX_BYTES: Final = 5  # A message begins with one byte of flags, and four bytes with its length.
+POLL_S: Final = 5.0  # While the service serves. Each poll costs one short call.
+RETRY_S: Final = 0.5  # The time between polls while it does not.
+_REQUEST_POLL_S: Final = RETRY_S / 10  # How often to look for the end of the caller's request.
+# The number of instances in one poll, which limits its cost while a large service is down.
 _ASKED_MAX: Final = 10
-"""The number of instances in one poll, which limits its cost while a large service is down."""
+# A response of this length is no health status, which has a single number.
 _MESSAGE_BYTES_MAX: Final = 1_024
-"""The length from which a response is not a health status, which has a single number."""
 
 
 class _Message(msgspec.Struct, frozen=True):
@@ -112,8 +108,10 @@ class _Reporter:
         headers = [(b"content-type", grpc.CONTENT_TYPE)]
         self._unsent_head: Response | None = Response(headers, dict(headers), 200)
         self._last_sent: _Health | None = None
+
+        # The time of the poll that follows the latest good one, or else the watch's start.
         self._grace_begins_s = monotonic()
-        """The time of the poll that follows the latest good one, or else the watch's start."""
+
         self.has_ended = False
 
     def update(self, health: _Health, grace_s: float) -> None:

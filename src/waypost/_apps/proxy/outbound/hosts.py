@@ -23,8 +23,7 @@ from waypost._base.protocol.calls.destinations import Destination
 
 _URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)(?P<rest>.*)")
 _SIGNED_URL: Final = re.compile(rb"(?i)[?&]x-(?:amz|goog)-signature=")
-_NAME_CHARS_MAX: Final = 253
-"""The length of the longest DNS name, at which an error cuts a name."""
+_NAME_CHARS_MAX: Final = 253  # The longest DNS name. An error cuts a name there.
 _NO_PORT: Final = 0
 _GATEWAY_HEADERS: Final = frozenset(
     (
@@ -48,8 +47,8 @@ class Hosts:
         self._service_names = (service,) if "." in short else (service, short)
         self._local = local
         self._allowed = allowed
+        # The latest `Host` that has named the proxy. Most callers never send another.
         self._own_host: bytes | None = None
-        """The latest ``Host`` that has named the proxy. Most callers never send another."""
 
     def check(self, request: Request) -> Literal["proxy", "site"]:
         """Check that a request is allowed, and return what its ``Host`` names.
@@ -194,8 +193,8 @@ class HostRewriter:
         callers_host = request.authority
         self._request = request
         self._callers_host = callers_host
+        # Whether the latest attempt was sent with the instance's name as its `Host`.
         self._has_new_host = False
-        """Whether the latest attempt was sent with the instance's name as its ``Host``."""
 
         is_signed = bool(callers_host) and _has_signed_host(request)
         self._may_replace_host = names_proxy and not is_signed

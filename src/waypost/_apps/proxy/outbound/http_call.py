@@ -66,10 +66,10 @@ class HttpCall(ProxyCall[Attempt]):
     _page: PageRequest | None = None
     _validators: Validators | None = None
     _host_rewriter: HostRewriter | None = None
+    # Whether an instance has refused an HTTP/2 stream of this call, which was then not counted.
     _was_refused = False
-    """Whether an instance has refused an HTTP/2 stream of this call, which was then not counted."""
+    # Whether the call gave up on a request that was too large to keep, and that none acted on.
     _caller_may_repeat = False
-    """Whether the call gave up on a request that was too large to keep, and that none acted on."""
 
     def __init__(
         self,

@@ -22,16 +22,15 @@ from typing import Final
 
 from waypost._base.net.http.stream import Request
 
+# The headers of the actions and the navigation data of Next.js, SvelteKit and Inertia.
 _FRAMEWORK_HEADERS: Final = frozenset((
     b"next-action", b"rsc", b"x-nextjs-data", b"x-sveltekit-action", b"x-inertia",
 ))  # fmt: skip
-"""The headers of the actions and the navigation data of Next.js, SvelteKit and Inertia."""
+
 _HOME: Final = b""
-_REQUESTS_PER_PAGE: Final = 20
-"""The number of requests for which one page load vouches."""
+_REQUESTS_PER_PAGE: Final = 20  # The requests for which one page load vouches.
 _VOUCHED_MAX: Final = 10 * _REQUESTS_PER_PAGE
-_SECTIONS_MAX: Final = 256
-"""The number of sections that are remembered. Clients can invent any number of them."""
+_SECTIONS_MAX: Final = 256  # Clients can invent any number of sections.
 _SECTION_BYTES_MAX: Final = 64
 _ACTIONS_MAX: Final = 4_096
 
@@ -40,14 +39,13 @@ class OwnPages:
     """What one proxy has learned about the pages of a service."""
 
     def __init__(self) -> None:
+        # The sections in which the service has pages, as an ordered set with the latest last.
         self._with_pages: dict[bytes, None] = {}
-        """The sections in which the service has pages, as an ordered set with the latest last."""
-        self._requested: dict[bytes, None] = {}
-        """The sections to which those pages make requests."""
+        self._requested: dict[bytes, None] = {}  # The sections to which those pages make requests.
         self._has_home_page = False
         self._vouched = 0
+        # Whether a version has accepted or lacked an action the last time, the latest last.
         self._has_action: dict[tuple[str, int], bool] = {}
-        """Whether a version has accepted or lacked an action the last time, the latest last."""
 
     def note_page(self, request: Request) -> None:
         """Record that the service has responded to a request with a page."""

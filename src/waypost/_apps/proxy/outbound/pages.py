@@ -53,16 +53,13 @@ from waypost._client.calls.next_attempt import Step
 from waypost._client.consumer.service import LiveService, StartedCall
 
 COOKIE_PREFIX: Final = b"waypost-"
-_LOAD_ID_BYTES: Final = 8
-"""The random bytes that identify a page load, which are enough to prevent collisions."""
+_LOAD_ID_BYTES: Final = 8  # Enough random bytes to prevent collisions between page loads.
 _LOAD_ID_CHARS: Final = 2 * _LOAD_ID_BYTES
 
+# The use that a browser makes of a response. A dependent page, such as a frame or the result of a
+# form, belongs to the page that has requested it. Code is a script, a style or a font.
 Purpose = Literal["page", "dependent page", "code", "image", "other"]
-"""The use that a browser makes of a response.
 
-A dependent page, such as a frame or the result of a form, belongs to the page that has requested
-it. Code is a script, a style or a font.
-"""
 _PURPOSES: Final[dict[bytes, Purpose]] = {
     b"document": "page",
     b"frame": "dependent page",
@@ -77,48 +74,48 @@ _PURPOSES: Final[dict[bytes, Purpose]] = {
 _CODE_SUFFIXES: Final = b".js", b".mjs", b".css", b".woff2", b".woff", b".ttf", b".otf"
 _IMAGE_SUFFIXES: Final = b".avif", b".gif", b".ico", b".jpeg", b".jpg", b".png", b".svg", b".webp"
 
+# Marks an attempt that a rollout counts neither as a call nor as a part of any page load.
 NO_PAGE_LOAD: Final = PagePart()
-"""Marks an attempt that a rollout counts neither as a call nor as a part of any page load."""
+
 _NAVIGATIONS: Final = "page", "dependent page"
 _FILES: Final = "code", "image"
+# How long a page follows its version. That covers a release, and the cookie then disappears.
 _PAGE_COOKIE_S: Final = 3_600
-"""How long a page follows its version. That covers a release, and the cookie then disappears."""
+# How long a navigation follows the version that has redirected it. A browser follows at once.
 _REDIRECT_COOKIE_S: Final = 10
-"""How long a navigation follows the version that has redirected it. A browser follows at once."""
-_LOOP_REDIRECTS: Final = 8
-"""The number of redirects in a row that fails a page load, after which a version is picked anew.
 
-A login takes about half as many. Browsers give up after 20, so the same navigation can still reach
-a version that works.
-"""
+# The number of redirects in a row that fails a page load, after which a version is picked anew. A
+# login takes about half as many. Browsers give up after 20, so the same navigation can still reach
+# a version that works.
+_LOOP_REDIRECTS: Final = 8
+
 _REDIRECTS: Final = 301, 302, 303, 307, 308
 _NO_ROUTE: Final = 404, 405, 410
 _SAFE_METHODS: Final = b"GET", b"HEAD"
+# Proves that no action has run. A 404 does not, because an action may itself respond with it.
 _UNKNOWN_ACTION: Final = b"x-nextjs-action-not-found"
-"""Proves that no action has run. A 404 does not, because an action may itself respond with it."""
+# Headers that some shared caches obey instead of `Cache-Control`.
 _CACHE_HEADERS: Final = b"surrogate-control", b"edge-control", b"expires"
-"""Headers that some shared caches obey instead of ``Cache-Control``."""
 _FILE_TYPES: Final = (
     "text/javascript", "application/javascript", "application/x-javascript", "application/wasm",
     "text/css", "font/", "application/font-", "application/x-font-", "image/",
 )  # fmt: skip
+
+# The types of a file that its server does not recognize. A 304 has no type either.
 _VAGUE_TYPES: Final = "", "application/octet-stream", "binary/octet-stream"
-"""The types of a file that its server does not recognize. A 304 has no type either."""
+
 _FILE_STATUSES: Final = 200, 206, 304
 _CONDITIONS: Final = b"if-modified-since", b"if-none-match"
 _DATE_MARK: Final = b"@"  # Follows the version's mark in an ETag that stands for a date.
-_PAGE_HEADER: Final = PAGE_HEADER.encode()
-"""The header with which the proxy marks a page's other requests."""
+_PAGE_HEADER: Final = PAGE_HEADER.encode()  # The proxy marks a page's other requests with it.
 
 
 class Load(NamedTuple):
     """A page load, as a cookie describes it."""
 
     version: str
-    id: bytes
-    """A random value, or b"" if the load has already failed or was not seen."""
-    redirects: int
-    """The number of redirects in a row that have led to this request."""
+    id: bytes  # A random value, or b"" if the load has already failed or was not seen.
+    redirects: int  # The number of redirects in a row that have led to this request.
 
 
 def _tag(name: str) -> bytes:
@@ -289,8 +286,7 @@ class PageRequest:
         self._page_cookie, self._redirect_cookie = _cookie_names(service.name)
         self.started_without_file: StartedCall | None = None
 
-        self._load: Load | None
-        """The page load that the request belongs to, or None if it follows no cookie."""
+        self._load: Load | None  # The request's page load, or None if it follows no cookie.
         if not uses_cookies:
             self._load = None
         elif purpose in _NAVIGATIONS and self._redirect_cookie in cookies:
@@ -305,18 +301,20 @@ class PageRequest:
                 self._load = Load(pool.old_version, id=b"", redirects=0)
 
         self.version = None if self._load is None else self._load.version
+
+        # Whether the request may come from a page of another version than the one it follows.
         self._may_be_misrouted = (
             self._load is not None
             and purpose in ("dependent page", "other")
             and is_same_origin(request)
         )
-        """Whether the request may come from a page of another version than the one it follows."""
+
         self._is_action = self._may_be_misrouted and request.method not in _SAFE_METHODS
         if self._is_action and self.version is not None:
             self.version = own_pages.version_for_action(request, self.version, versions)
 
+        # The number of redirects in a row if the response is another one.
         self._next_redirect = 1 if self._load is None else self._load.redirects + 1
-        """The number of redirects in a row if the response is another one."""
 
         if versions:
             self._prepare(request)

@@ -24,13 +24,11 @@ from waypost._client.calls.reuse import is_event_stream, is_too_old, reuse_of
 from waypost.model import Instance
 lazy from waypost._base.net.http.h2_client import Http2Client
 
-_OPENING_S: Final = 20.0
-"""The timeout for opening an HTTP/2 connection, as in gRPC. A call may stop waiting earlier."""
+_OPENING_S: Final = 20.0  # The timeout for opening HTTP/2, as in gRPC. A call may give up earlier.
 
 
 class ClientConnection(Protocol):
-    label: Any
-    """The service and the instance that the connection leads to, or None before its first use."""
+    label: Any  # The service and the instance that it leads to, or None before its first use.
 
     @property
     def is_usable(self) -> bool:
@@ -50,13 +48,11 @@ class Pool(ABC):
         self._dialer = dialer
         self.to = to
         self.authority = to.authority.encode()
+        # Whether the instance may route by `Host`, as an ingress or a server with TLS does.
         self.needs_name = to.has_own_tls or not is_ip_address(to.host)
-        """Whether the instance may route by ``Host``, as an ingress or a server with TLS does."""
+        # The intended service and address, which each request carries in a header. If another
+        # service has taken over the address, its server can then reject the request.
         self.target = target_of(instance.service, instance.host, instance.port).encode()
-        """The intended service and address, which each request carries in a header.
-
-        If another service has taken over the address, its server can then reject the request.
-        """
 
     @abstractmethod
     def take(self, endpoint: TrackedEndpoint, checks_age: bool, /) -> ClientConnection | None:
@@ -92,8 +88,7 @@ class Http1Pool(Pool):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
         self.reuse = reuse_of(to.host, to.port)
-        self.idle: dict[PooledConnection, None] = {}
-        """The idle connections. The dictionary serves as an ordered set."""
+        self.idle: dict[PooledConnection, None] = {}  # An ordered set.
 
     def take(
         self, endpoint: TrackedEndpoint, checks_age: bool, /, can_wait: bool = False
@@ -146,8 +141,8 @@ class PooledConnection(Http1Client):
     def __init__(self, open_connections: Connections, pool: Http1Pool) -> None:
         super().__init__(open_connections)
         self._pool = pool
+        # The content type of the previous response, if that response was chunked.
         self.chunked_type: str | None = None
-        """The content type of the previous response, if that response was chunked."""
 
     @property
     def is_usable(self) -> bool:
@@ -201,10 +196,9 @@ class Http2Pool(Pool):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
         self._connections: list[Http2Client] = []
-        self._opening: _Opening | None = None
-        """The newest connection that the pool has begun to open."""
+        self._opening: _Opening | None = None  # The newest one that the pool has begun.
+        # The concurrent streams that the latest connection allows, or infinity before any.
         self._streams_max = inf
-        """The concurrent streams that the latest connection allows, or infinity before any."""
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> Http2Client | None:
         for connection in self._connections:

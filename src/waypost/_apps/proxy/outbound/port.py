@@ -30,8 +30,9 @@ from waypost.errors import WaypostError
 
 log = SafeLogger("waypost.client")
 
+# The number of cached `Hosts`. A port on all interfaces has any number of local addresses.
 _LOCAL_ADDRESSES_MAX: Final = 16
-"""The number of cached ``Hosts``. A port on all interfaces has any number of local addresses."""
+
 _PEER_IS_GONE: Final = (
     "Resetting a connection for %s, because %s has been silent for %d s. If the network has long "
     "interruptions, set keep_connections for the service."
@@ -54,10 +55,12 @@ class LocalPort:
         # that refuses logins, because its connections end at once and it looks idle.
         self.tcp_router = router.with_default_policy("round_robin")
         self.allowed_hosts = allowed_hosts
+
+        # Returns the allowed names for a local address, so that its connections share them.
         self.hosts_at = lru_cache(_LOCAL_ADDRESSES_MAX)(
             partial(Hosts, upstream.host, allowed=allowed_hosts)
         )
-        """Returns the allowed names for a local address, so that its connections share them."""
+
         self.visitor_errors = VisitorErrors(upstream.host)
         self.own_pages = OwnPages()
 
@@ -69,17 +72,18 @@ class LocalPort:
 
         self.http1_pools = InstancePools[Pool](partial(Http1Pool, self.dialer))
         self.http2_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
+        # The HTTP/2 connections for requests whose headers an instance may not accept.
         self.large_head_pools = InstancePools[Pool](partial(Http2Pool, self.dialer))
-        """The HTTP/2 connections for requests whose headers an instance may not accept."""
 
         self.has_had_request = False
         self._logged_warnings = set[str]()
-        self._sees_requests = upstream.is_http
-        """Whether the proxy sees single requests, instead of only TCP connections."""
+        self._sees_requests = upstream.is_http  # Otherwise, it sees only TCP connections.
+        # Whether an instance has ever sent data. Some protocols, such as syslog, never do.
         self.has_tcp_responses = False
-        """Whether an instance has ever sent data. Some protocols, such as syslog, never do."""
+
+        # The tunnels and the responses that may still be open.
         self.open_calls = WeakSet[CallTunnel | Attempt]()
-        """The tunnels and the responses that may still be open."""
+
         self._log_limit = LogLimit(1, LOG_EVERY_S)
         self._resetter = Resetter(self._log_limit)
         # A router caches only a route that has instances, but a call may wait for the first one.

@@ -30,8 +30,7 @@ from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer.service import LiveService
 from waypost.model import SITE_KEY, Instance, Query, Record, is_pickable
 
-LONG_LIVED_S: Final = 60
-"""The age from which a response is reset. A younger one will probably end by itself."""
+LONG_LIVED_S: Final = 60  # A response this old is reset. A younger one will probably end by itself.
 
 _DEAD: Final = f"its machine has acknowledged nothing for {UNACKNOWLEDGED_S} s"
 
@@ -85,8 +84,8 @@ class Arrivals:
 
     def __init__(self) -> None:
         self.latest_s = -inf
+        # The ids of the healthy instances at the latest update, or None before the first one.
         self._healthy: set[str] | None = None
-        """The ids of the healthy instances at the latest update, or None before the first one."""
 
     def update(self, serving: Iterable[Record], now_s: float) -> None:
         healthy = {record.instance.id for record in serving if is_pickable(record)}

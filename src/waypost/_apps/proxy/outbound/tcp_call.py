@@ -33,11 +33,10 @@ from waypost._client.calls.request import HeaderItems
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall
 
+# How long a silent caller has to send a preface, if no instance can be reached. A gRPC caller then
+# gets the cause instead of a reset. A JVM that has just started needs that long.
 _PREFACE_S: Final = 0.5
-"""How long a silent caller has to send a preface, if no instance can be reached.
 
-A gRPC caller then gets the cause instead of a reset. A JVM that has just started needs that long.
-"""
 _HTTP2_IN_TUNNEL: Final = (
     "A caller speaks HTTP/2 to %s through tcp://, so all of its calls go to one instance. To "
     "balance each call, write the upstream without tcp://."
@@ -65,8 +64,8 @@ class TcpCaller(TunnelEnd):
         self._port = port
         self._accepted_s = self.loop.time()
         self.mode = "undecided" if port.upstream.detects_http2 else "tunnel"
+        # Whether the caller has sent data that cannot be the beginning of an HTTP/2 preface.
         self._has_spoken = False
-        """Whether the caller has sent data that cannot be the beginning of an HTTP/2 preface."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
@@ -199,10 +198,12 @@ class _TcpTunnel(CallTunnel):
     ) -> None:
         super().__init__(caller, server, open_body)
         self._port = port
+        # Whether the instance has sent nothing so far, and the caller has not given up.
         self._awaits_first_response = True
-        """Whether the instance has sent nothing so far, and the caller has not given up."""
+
+        # The time of the caller's latest data during that wait, or None before any.
         self._caller_sent_s: float | None = None
-        """The time of the caller's latest data during that wait, or None before any."""
+
         self._caller = caller
 
     def copy(self) -> None:

@@ -25,6 +25,8 @@ from waypost.errors import Invalid
 from waypost.model import validate_service
 
 _ONE_SERVER: Final = "Register only the primary, and call it with {}://."
+
+# The remedy for each word of a scheme, such as `redis+sentinel` or `rediss+cluster`.
 _REMEDIES: Final = {
     "mongodb": "Use one host with directConnection=true, and register only the primary.",
     "kafka": "Let a single broker advertise the address of a fixed upstream, such as "
@@ -37,7 +39,9 @@ _REMEDIES: Final = {
         "The proxy cannot serve this protocol, so use the servers' own addresses and TLS.",
     ),
 }
-"""The remedy for each word of a scheme, such as ``redis+sentinel`` or ``rediss+cluster``."""
+
+# The system behind each well-known port, because many drivers accept no scheme. Neo4j and Redis
+# Cluster are missing, because drivers that stay with one server use the same ports.
 _USUAL_PORTS: Final = {
     4222: "nats",
     9042: "cassandra",
@@ -47,27 +51,29 @@ _USUAL_PORTS: Final = {
     26379: "sentinel",
     27017: "mongodb",
 }
-"""The system behind each well-known port, because many drivers accept no scheme.
 
-Neo4j and Redis Cluster are missing, because drivers that stay with one server use the same ports.
-"""
+# The schemes whose port suggests nothing. For example, Alertmanager serves HTTP on 9093.
 _HTTP_SCHEMES: Final = "http", "https", "ws", "wss", "grpc", "grpcs"
-"""The schemes whose port suggests nothing. For example, Alertmanager serves HTTP on 9093."""
+
+# The options with which MongoDB's drivers use only the address in the URL.
 _MONGODB_SINGLE_ADDRESS: Final = re.compile(
     r"[?&;](directConnection|loadBalanced)=true\b", re.IGNORECASE
 )
-"""The options with which MongoDB's drivers use only the address in the URL."""
 
 LOOPBACK: Final = "127.0.0.1"
 _ANY_PORTS: Final = repeat(0)
+# The default maximum of Linux. A program may open many connections before the proxy runs.
 BACKLOG: Final = 4_096
-"""The default maximum of Linux. A program may open many connections before the proxy runs."""
+
+# The schemes that are balanced per request, and the scheme with which a program calls the port.
 _LOCAL_SCHEMES: Final = {
     "http": "http", "https": "http", "ws": "ws", "wss": "ws", "grpc": "grpc", "grpcs": "grpc",
 }  # fmt: skip
-"""The schemes that are balanced per request, and the scheme with which a program calls the port."""
+
 _SCHEME: Final = r"(?P<scheme>[a-z][a-z0-9+.-]*)://"
 _FIXED: Final = re.compile(rf"(?:{_SCHEME})?(?P<name>[a-z0-9_./-]+):(?P<port>[0-9]{{1,5}})/?")
+
+# Matches a service's host in a URL, or in `a.waypost:9092,b:9092` or `dns:///a.waypost:80`.
 _IN_VARIABLE: Final = re.compile(
     r"(?:"  # The host is preceded by one of these:
     rf"{_SCHEME}(?P<user>[^/?#\s]*@)?"  # a scheme with an optional user,
@@ -79,11 +85,11 @@ _IN_VARIABLE: Final = re.compile(
     r"(?![\w.:@-])",  # The address must end here.
     re.IGNORECASE | re.ASCII,
 )
-"""Matches a service's host in a URL, or in ``a.waypost:9092,b:9092`` or ``dns:///a.waypost:80``."""
+
+# gRPC uses the proxy for HTTPS even for a channel without TLS.
 _PROXY_VARIABLES: Final = "http_proxy", "https_proxy", "grpc_proxy", "all_proxy"
-"""gRPC uses the proxy for HTTPS even for a channel without TLS."""
+# Matches the text before a host that is only the value of a query parameter.
 _IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
-"""Matches the text before a host that is only the value of a query parameter."""
 
 
 def _refuse_unusable(scheme: str) -> None:
@@ -123,15 +129,11 @@ def _bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> 
 class Upstream(NamedTuple):
     """A service and the local port that leads to it."""
 
-    scheme: str
-    """The scheme, or "" for a host and a port alone."""
-    host: str
-    """The service's host under ".waypost"."""
-    port: int | None
-    """The port in the user's URL, which selects one of an instance's ports."""
+    scheme: str  # It is "" for a host and a port alone.
+    host: str  # The service's host under ".waypost".
+    port: int | None  # The port in the user's URL, which selects one of an instance's ports.
     sockets: list[socket.socket]
-    warning: str = ""
-    """The risk that the caller's driver bypasses the proxy, or ""."""
+    warning: str = ""  # The risk that the caller's driver bypasses the proxy, or "".
 
     @property
     def is_http(self) -> bool:
