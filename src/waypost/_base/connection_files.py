@@ -24,27 +24,24 @@ lazy import fcntl
 from waypost._base.user_files import read_user_file
 
 ADDRESS_VARIABLE: Final = "WAYPOST"
+
+# The start of the name under which a private file is created. The creator's pid follows it.
+# /dev/shm is writable even in a read-only container. `os.memfd_create` would need no directory at
+# all, but Conda's Python lacks that function.
 _PRIVATE_PREFIX: Final = "/dev/shm/waypost-"
-"""The start of the name under which a private file is created. The creator's pid follows it.
 
-/dev/shm is writable even in a read-only container. ``os.memfd_create`` would need no directory at
-all, but Conda's Python lacks that function.
-"""
+# The lowest descriptor for a private file. Shell scripts and socket activation assign low
+# descriptors by number, which would replace the file.
 _DESCRIPTOR_MIN: Final = 100
-"""The lowest descriptor for a private file.
 
-Shell scripts and socket activation assign low descriptors by number, which would replace the file.
-"""
-
+# The text of each private file that this process has read, by path. These files never change.
 _private_texts: Final[dict[str, str]] = {}
-"""The text of each private file that this process has read, by path. These files never change."""
+# The text of each pipe that this process has read, by path. A second read would find nothing.
 _piped_texts: Final[dict[str, str]] = {}
-"""The text of each pipe that this process has read, by path. A second read would find nothing."""
-_texts_read_as_root: Final[dict[str, str]] = {}
-"""The latest text of each other file that this process has read as root, by path.
 
-A process that gives up root, as gunicorn's workers do, may be unable to read the file again.
-"""
+# The latest text of each other file that this process has read as root, by path. A process that
+# gives up root, as gunicorn's workers do, may be unable to read the file again.
+_texts_read_as_root: Final[dict[str, str]] = {}
 
 
 def in_private_file(text: str) -> str:

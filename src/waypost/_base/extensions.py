@@ -20,29 +20,21 @@ _PACKAGE: Final = "waypost._compat"
 class Command(NamedTuple):
     """A subcommand of ``waypost``, with everything that ``--help`` shows of it."""
 
-    target: str
-    """The ``click.Command``, as ``module:name``."""
-    summary: str
-    """One sentence of at most 60 characters, which fits a line of 80 columns."""
-    needs_server: bool = False
-    """Whether importing the command requires the extra ``waypost[server]``."""
+    target: str  # The `click.Command`, as `module:name`.
+    summary: str  # One sentence of at most 60 characters, which fits a line of 80 columns.
+    needs_server: bool = False  # Whether importing it requires the extra `waypost[server]`.
 
 
 class Extension(NamedTuple):
     """The parts of a folder in ``_compat/``. Their modules are relative to that folder."""
 
-    title: str
-    """The name in messages, as in "The Consul API is disabled"."""
-    listener: str = ""
-    """The ``ExtensionListener`` that ``serve --with NAME`` starts."""
-    extra: str = "server"
-    """The extra that installs the packages of the listener."""
-    path: str = ""
-    """The first segment of the API's paths on the HTTP port."""
+    title: str  # The name in messages, as in "The Consul API is disabled".
+    listener: str = ""  # The `ExtensionListener` that `serve --with NAME` starts.
+    extra: str = "server"  # The extra that installs the packages of the listener.
+    path: str = ""  # The first segment of the API's paths on the HTTP port.
+    # A sequence of `click.Option` for `serve`. Their values are `config.api_options`.
     options: str = ""
-    """A sequence of ``click.Option`` for ``serve``. Their values are ``config.api_options``."""
-    metrics: str = ""
-    """A sequence of ``Definition``, for the reference of the metrics."""
+    metrics: str = ""  # A sequence of `Definition`, for the reference of the metrics.
     commands: Mapping[str, Command] = {}
 
 

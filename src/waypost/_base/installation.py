@@ -18,10 +18,8 @@ lazy from traceback import walk_stack
 
 __version__ = "1.2.0"
 
-_STARTING_S = 1.0
-"""How long imports go unchecked, so that a program's start costs no additional system calls."""
-_COARSE_S = 2.0
-"""How far a file system may round a modification time up."""
+_STARTING_S = 1.0  # Imports go unchecked this long, so that a start costs no extra system calls.
+_COARSE_S = 2.0  # How far a file system may round a modification time up.
 
 
 class RestartNeededError(ImportError):
@@ -37,10 +35,9 @@ class Installation:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._loaded_at = time()
-        self._stamp = self._stamp_of("__init__.py")
-        """The stamp of the package's ``__init__.py``, or None if there is no such file."""
+        self._stamp = self._stamp_of("__init__.py")  # None if there is no such file.
+        # The commit from which the package was built, or b"" if none identifies the files.
         self._commit = self._read_commit()
-        """The commit from which the package was built, or b"" if none identifies the files."""
         self._logged_pid = 0  # The process that has logged the error. A fork logs it again.
 
     def require_unchanged(self, module: str) -> None:

@@ -35,16 +35,13 @@ INHERITED: Final = (
     "The client was inherited from the parent process and cannot be used after a fork. Open a "
     "new one with waypost.connect()."
 )
+
+# How long the process's exit waits for open clients to close. It exceeds the sum of the several
+# timeouts that closing a client involves.
 STOP_S: Final = 5.0
-"""How long to wait for open clients to close when the process exits.
 
-Closing a client involves several timeouts, and this value exceeds their sum.
-"""
+# How long the client thread waits at its exit for unfinished tasks, which normally end at once.
 SHUTDOWN_TIMEOUT_S: Final = 1.0
-"""How long the client thread waits for unfinished tasks before it exits.
-
-These tasks normally finish immediately, so a short timeout is enough.
-"""
 
 
 class ClientLoop:
@@ -53,8 +50,7 @@ class ClientLoop:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._lock = OsLock()
-        self._end_reason = ""
-        """The reason why the loop rejects new work, or "" while it accepts work."""
+        self._end_reason = ""  # Why the loop rejects new work, or "" while it accepts work.
 
     @property
     def is_here(self) -> bool:
@@ -190,10 +186,8 @@ class ClientThread(ClientLoop):
             lambda _, context: log.error(context["message"], exc_info=context.get("exception"))
         )
         self.clients: set[Client] = set()
-        self.count = 0
-        """The number of clients that are open or being opened."""
+        self.count = 0  # The clients that are open or being opened.
         self.has_ended = start_thread(self._serve, "waypost client")
-        """A flag that is set when the thread has ended."""
 
     def stop(self) -> None:
         """Stop the thread after it finishes the work that was already submitted."""
@@ -219,11 +213,8 @@ class _Threads:
     def __init__(self) -> None:
         self._lock = OsLock()
         self._thread: ClientThread | None = None
+        # The parent process's thread objects, which must not be garbage collected.
         self._inherited: list[ClientThread] = []
-        """The thread objects that were inherited from the parent process.
-
-        This list holds references to them so that they are not garbage collected.
-        """
 
     def enter(self) -> ClientThread:
         """Return the thread, starting it if necessary. Pair each call with ``leave``."""
@@ -308,8 +299,10 @@ class ForkSafeClient[C: Client]:
 
     def __init__(self, open_client: Callable[[], C]) -> None:
         self._open_client = open_client
+
+        # The lock for a process that gevent has patched (True), and for any other (False).
         self._locks: dict[bool, LockType] = {}
-        """The lock for a process that gevent has patched (True), and for any other (False)."""
+
         self.opened: C | None = None
         self.is_closed = False
         _open_holders.add(self)

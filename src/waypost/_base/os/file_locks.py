@@ -16,8 +16,10 @@ if sys.platform == "win32":
     _FAIL_IMMEDIATELY: Final = 1
     _EXCLUSIVE: Final = 2
     _LOCK_VIOLATION: Final = 33
+
+    # The byte that represents the whole file. It lies beyond the content, which stays readable.
     _WHOLE_FILE: Final = 1 << 20
-    """The byte that represents the whole file. It lies beyond the content, which stays readable."""
+
     _kernel: Final = ctypes.WinDLL("kernel32", use_last_error=True)
 
     class _Overlapped(ctypes.Structure):
@@ -85,8 +87,7 @@ class ByteLock:
     def __init__(self, file: int, byte: int) -> None:
         self._file = file
         self._byte = byte
-        self._is_exclusive: bool | None = None
-        """The kind of lock that this process holds, or None if it holds none."""
+        self._is_exclusive: bool | None = None  # None while this process holds no lock.
 
     def share(self) -> None:
         """Take a shared lock. Block while another process holds an exclusive one."""

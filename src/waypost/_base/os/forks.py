@@ -14,22 +14,17 @@ lazy import ctypes
 
 from waypost._base.os.threads import hub_cleanups, unpatched
 
-_OVERFLOW_BYTES: Final = 2 << 20
-"""More bytes than a pipe holds, which is 1 MiB on systems with large pages."""
-_c_callbacks: Final[list[object]] = []
-"""References that keep callbacks alive while the C library may call them."""
+_OVERFLOW_BYTES: Final = 2 << 20  # More than a pipe holds, which is 1 MiB with large pages.
+_c_callbacks: Final[list[object]] = []  # Keeps them alive while the C library may call them.
 
+# How long a fork and a paused thread wait for each other. Each normally takes milliseconds. The
+# limit ends a deadlock if the forking thread holds a lock that the other thread needs.
 PAUSE_S: Final = 2.0
-"""How long a fork and a paused thread wait for each other.
-
-Each normally takes milliseconds. The limit ends a deadlock if the forking thread holds a lock that
-the other thread needs.
-"""
 
 _private_sockets: Final[set[Any]] = set()
 _callbacks: list[Callable[[], object]] = []
+# The process that has imported this module, or the latest child that has run the callbacks.
 _pid = os.getpid()
-"""The process that has imported this module, or the latest child that has run the callbacks."""
 
 
 class UwsgiForkPause:
@@ -48,10 +43,8 @@ class UwsgiForkPause:
         self._run_on_thread = run_on_thread
         self._reader, self._writer = os.pipe()
         self._master_pid = os.getpid()
-        self._unread_bytes = 0
-        """The bytes that the master must still read from the pipe to unblock the thread."""
-        self._is_python_fork = False
-        """True during a fork by Python, which holds the GIL and needs no pause."""
+        self._unread_bytes = 0  # The master must read these from the pipe to unblock the thread.
+        self._is_python_fork = False  # Such a fork holds the GIL, and needs no pause.
 
     def install(self) -> None:
         os.register_at_fork(before=self._note_python_fork)
@@ -125,8 +118,8 @@ class _ForkPause:
         self._run_on_thread = run_on_thread
         self._new_lock = unpatched("_thread", "allocate_lock")
         self._thread_id = unpatched("_thread", "get_ident")
+        # For each thread that is forking, the signal that lets the background thread continue.
         self._resume_signals: dict[int, Any] = {}
-        """For each thread that is forking, the signal that lets the background thread continue."""
 
     def before_fork(self) -> None:
         """Ask the background thread to wait, and block the forking thread until it does."""

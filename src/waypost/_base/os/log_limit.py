@@ -8,11 +8,9 @@ from typing import Final
 
 import msgspec
 
+# The number of keys above which those with an ended interval are forgotten. Forgetting a key loses
+# only its count of omitted lines, and few logs have this many keys.
 KEYS_KEPT: Final = 1_024
-"""The number of keys above which those with an ended interval are forgotten.
-
-Forgetting a key loses only its count of omitted lines, and few logs have this many keys.
-"""
 
 
 class _Interval(msgspec.Struct):
@@ -27,8 +25,7 @@ class LogLimit:
     def __init__(self, lines: int, interval_s: float) -> None:
         self._lines = lines
         self._interval_s = interval_s
-        self._intervals: dict[object, _Interval] = {}
-        """The latest interval of each key, oldest first."""
+        self._intervals: dict[object, _Interval] = {}  # The latest of each key, oldest first.
 
     def admit(self, key: object, now_s: float, text: str | None = None) -> bool:
         """Count a line, and return True if it may be logged.

@@ -10,17 +10,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+# Each ping wakes two threads, which costs an idle process as much as its connection does.
 PING_INTERVAL_S: Final = 5.0
-"""How often the watchdog pings the application's event loop.
 
-Each ping wakes two threads, which costs an idle process as much as its connection does.
-"""
+# After this many intervals without a response, the loop counts as blocked. They add up to one
+# minute, which avoids false alarms when the loop is merely busy.
 MISSED_PINGS_MAX: Final = 12
-"""The number of ping intervals without a response after which the loop is considered blocked.
-
-Twelve intervals add up to one minute, which is long enough to avoid false alarms when the loop is
-merely busy.
-"""
 
 
 class LoopWatchdog:

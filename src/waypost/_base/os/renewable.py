@@ -20,10 +20,9 @@ class Renewable[T]:
         """Store the arguments. Empty entries of ``files`` stand for options that are not set."""
         self._files = [Path(file) for file in files if file]
         self._load = load
+        # The versions of the files at the last successful load, and its result.
         self._loaded: tuple[object, T] | None = None
-        """The versions of the files at the last successful load, and its result."""
-        self._reported: object = None
-        """The versions of the files at the last warning."""
+        self._reported: object = None  # The versions of the files at the last warning.
 
     def current(self) -> T:
         """Return the newest usable value. If there has never been one, raise ``load``'s error."""

@@ -11,8 +11,7 @@ from typing import Final
 from waypost._base.os.forks import after_fork
 
 _random = Random()
-random: Final = _random.random
-"""Return a random number in [0, 1)."""
+random: Final = _random.random  # Returns a number in [0, 1).
 
 # Reseed after a fork. Otherwise, all child processes would generate the same random numbers.
 after_fork(_random.seed)

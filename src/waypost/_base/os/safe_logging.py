@@ -20,18 +20,16 @@ from time import monotonic
 from traceback import format_exception
 from typing import Any, Final, NamedTuple
 
+# How long a record waits for gevent's hub, which never runs in a process such as uWSGI's master.
+# Few greenlets keep a hub from running for this long.
 HUB_WAIT_S: Final = 5.0
-"""How long a record waits for gevent's hub, which never runs in a process such as uWSGI's master.
 
-Few greenlets keep a hub from running for this long.
-"""
+# The minimum time between two tracebacks from one place, because every call may have the fault.
 FAULT_PAUSE_S: Final = 60.0
-"""The minimum time between two tracebacks from one place, because every call may have the fault."""
 
-own_threads: Final[set[int]] = set()
-"""The native ids of the threads that Waypost has started."""
+own_threads: Final[set[int]] = set()  # The native ids of the threads that Waypost has started.
+# For each place that has had a fault, the time at which it may log the next one.
 faults: Final[dict[str, float]] = {}
-"""For each place that has had a fault, the time at which it may log the next one."""
 
 
 class _Line(NamedTuple):
@@ -54,8 +52,10 @@ class _Line(NamedTuple):
 
 class _QueuedLine(NamedTuple):
     line: _Line
+
+    # The process that has queued the line. A forked child inherits the lines of its parent.
     pid: int
-    """The process that has queued the line. A forked child inherits the lines of its parent."""
+
     deadline_s: float
 
 
@@ -67,14 +67,11 @@ class _HubQueue:
     """
 
     def __init__(self) -> None:
-        self.hub: Any = None
-        """Gevent's main hub, or None until ``remember_main_hub`` has found it."""
+        self.hub: Any = None  # Gevent's main hub, or None until `remember_main_hub` has found it.
         self._lines = deque[_QueuedLine]()
+        # The process in which a thread runs `_write_overdue`, or 0 if there is none. A flag would
+        # not do, because a forked child inherits the value but not the thread.
         self._fallback_pid = 0
-        """The process in which a thread runs ``_write_overdue``, or 0 if there is none.
-
-        A flag would not do, because a forked child inherits the value but not the thread.
-        """
 
     def put(self, line: _Line) -> None:
         gevent = sys.modules["gevent"]

@@ -11,15 +11,12 @@ def _existing(*names: str) -> tuple[int, ...]:
     return tuple(getattr(signal, name) for name in names if hasattr(signal, name))
 
 
+# The signals that stop a program gracefully. On Windows, Ctrl-Break is the only one that a program
+# can send to a single child process.
 STOP: Final = _existing("SIGTERM", "SIGINT", "SIGBREAK")
-"""The signals that stop a program gracefully.
 
-On Windows, Ctrl-Break is the only one that a program can send to a single child process.
-"""
-HANGUP: Final = _existing("SIGHUP")
-"""SIGHUP, if the system has it."""
-_CONTROL_C_EXIT: Final = 0xC000013A
-"""The exit code of a Windows program that does not handle Ctrl-Break."""
+HANGUP: Final = _existing("SIGHUP")  # Empty if the system lacks the signal.
+_CONTROL_C_EXIT: Final = 0xC000013A  # The exit code on Windows after an unhandled Ctrl-Break.
 
 
 def is_ended_by(status: int, numbers: Iterable[int]) -> bool:

@@ -25,20 +25,17 @@ if TYPE_CHECKING:
 else:
     import _signal as signal
 
+# The grace period between SIGTERM and SIGKILL if `waypost run` dies before the program. It is
+# short, because the program is no longer registered and its replacement will need the same port.
 END_S_MAX = 5.0
-"""The grace period between SIGTERM and SIGKILL if ``waypost run`` dies before the program.
 
-The period is short, because the program is no longer registered and its replacement will need the
-same port.
-"""
+# The usual capacity of a pipe. A socket that is ready for writing takes that without blocking.
 _CHUNK_BYTES = 65_536
-"""The usual capacity of a pipe. A socket that is ready for writing takes that without blocking."""
-_PIPE_BYTES_MAX = 2**20
-"""The capacity to which a program without privileges can enlarge its pipe."""
+_PIPE_BYTES_MAX = 2**20  # The capacity to which a program without privileges can enlarge its pipe.
+# The pause after copying little output, so that a chatty program wakes us once for many lines.
 _GATHER_S = 0.001
-"""The pause after copying little output, so that a chatty program wakes us once for many lines."""
+# A program that writes more between two copies could fill its pipe during the pause.
 _LITTLE_BYTES = _CHUNK_BYTES // 4
-"""A program that writes more between two copies could fill its pipe during the pause."""
 
 
 class _Output:
@@ -100,10 +97,9 @@ class Supervision:
         self._wrapper = wrapper
         self._program = program
         self._has_wrapper = True
-        self._is_running = True
-        """Whether the program's main process runs. Its descendants may outlive it."""
+        self._is_running = True  # True while the main process runs. Its descendants may outlive it.
+        # The time from which all remaining processes get SIGKILL, or None if none is planned.
         self._kill_at: float | None = None
-        """The time from which all remaining processes get SIGKILL, or None if none is planned."""
         try:
             self._terminal = os.open("/dev/tty", os.O_RDONLY)
         except OSError:

@@ -11,8 +11,7 @@ from typing import Any, Final
 
 from waypost._base.os.safe_logging import report_fault
 
-RESTART_S: Final = 1.0
-"""The delay before a restart. It is shorter than a lease, and a lasting fault costs little CPU."""
+RESTART_S: Final = 1.0  # This delay is shorter than a lease, and a lasting fault costs little CPU.
 
 
 def start_task[T](name: str, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:

@@ -25,10 +25,8 @@ lazy import asyncio
 from waypost._base.os.safe_logging import own_threads, remember_main_hub, report_fault
 from waypost.errors import Invalid
 
-OsLock = _thread.RLock
-"""A reentrant lock that gevent does not patch. Do not wait for I/O while holding it."""
-HUB_EXIT_S: Final = 1.0
-"""How long the exit waits for a thread to destroy its hub, which normally takes a millisecond."""
+OsLock = _thread.RLock  # Reentrant, and not patched by gevent. Never wait for I/O while holding it.
+HUB_EXIT_S: Final = 1.0  # The exit waits this long for a thread to destroy its hub (normally 1 ms).
 
 
 def refuse_eventlet(*, is_selected: bool = False) -> None:
@@ -90,8 +88,8 @@ class Flag:
         return self.is_set
 
 
+# A thread-safe function that ends a wait, and the function that waits with a timeout.
 _Waiter = tuple[Callable[[], None], Callable[[float | None], object]]
-"""A thread-safe function that ends a wait, and the function that waits with a timeout."""
 
 
 def _thread_waiter() -> _Waiter:
@@ -146,8 +144,8 @@ class OsFuture[T](Future[T]):
 
 
 _exiting: Final = Flag()
+# A flag for each thread that is destroying its hub. `forks` clears the set in a child.
 hub_cleanups: Final[set[Flag]] = set()
-"""A flag for each thread that is destroying its hub. ``forks`` clears the set in a child."""
 
 
 def _destroy_hub() -> None:

@@ -7,6 +7,7 @@ sign, and also accept days (``30d``) and a plain number of seconds.
 import re
 from typing import Final
 
+# As in Go, microseconds can be written with either the micro sign or the Greek letter mu.
 _UNIT_NS: Final = {
     "ns": 1,
     "us": 10**3,
@@ -18,23 +19,15 @@ _UNIT_NS: Final = {
     "h": 3600 * 10**9,
     "d": 86_400 * 10**9,
 }
-"""The number of nanoseconds in each unit.
 
-As in Go, microseconds can be written with either the micro sign or the Greek letter mu.
-"""
 _NUMBER: Final = r"(?:[0-9]+(?:\.[0-9]*)?|\.[0-9]+)"
 _TERM: Final = re.compile(rf"({_NUMBER})({'|'.join(_UNIT_NS)})")
 _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
 
+# Matches the strings that `parse_duration` accepts, for JSON schemas.
 DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|{_TERMS.pattern})$"
-"""A regular expression for the strings that ``parse_duration`` accepts, used in JSON schemas."""
-DURATION_CHARS_MAX: Final = 256
-"""The maximum number of characters in a duration string.
-
-The limit prevents the parser from doing arithmetic on huge integers.
-"""
-_NS_MAX: Final = 2**63 - 1
-"""The longest duration that Go can represent, in nanoseconds (about 292 years)."""
+DURATION_CHARS_MAX: Final = 256  # Keeps the parser from doing arithmetic on huge integers.
+_NS_MAX: Final = 2**63 - 1  # The longest duration that Go can represent, about 292 years.
 
 
 def parse_duration(text: str) -> float:

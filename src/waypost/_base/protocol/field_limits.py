@@ -17,6 +17,7 @@ from waypost.errors import Invalid
 from waypost.model import Instance, Query, _limits, validate_instance, validate_query
 from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING_CHARS_MAX
 
+# The maximum length of each field that does not use the default, by field name.
 _LENGTHS: Final = {
     "crash": _limits.WHY_CHARS_MAX // 2,  # The catalog adds a prefix.
     "departures": 1_500,  # 30 programs can leave 50 machines at once.
@@ -38,11 +39,13 @@ _LENGTHS: Final = {
     "why": _limits.WHY_CHARS_MAX,
     "workers": _limits.ENTRIES_MAX,
 }
-"""The maximum length of each field that does not use the default, by field name."""
+
+# The maximum length of the items in each list or map that does not use the default.
 _ITEM_LENGTHS: Final = {"headers": _limits.HEADER_CHARS_MAX}
-"""The maximum length of the items in each list or map that does not use the default."""
+
+# The range of a number. Many fields use -1 to mean that they are not set.
 _DEFAULT_RANGE: Final = (-1, NUMBER_MAX)
-"""The range of a number. Many fields use -1 to mean that they are not set."""
+
 _RANGES: Final = {
     # Consul clients may use all 64 bits of a key's flags.
     "flags": (0, 2**64 - 1),

@@ -17,10 +17,12 @@ from typing import Final
 from waypost._base.net.host_port import join_host_port
 from waypost.model import Instance
 
+# The length of the service's name in an id. An id then fits on one line, even on a phone.
 _NAME_CHARS_MAX: Final = 12
-"""The length of the service's name in an id. An id then fits on one line, even on a phone."""
+
+# A new id collides with one of 10,000 others on the same port about once in 100 million starts.
 _HASH_BYTES: Final = 5
-"""A new id collides with one of 10,000 others on the same port about once in 100 million starts."""
+
 _WORD: Final = re.compile(r"[A-Za-z0-9]+")
 # ``waypost sync`` appends "@" and the name of the source to the id of a copy.
 _GENERATED: Final = re.compile(r"-(?P<port>\d+)-[0-9a-f]{10}(?P<secondary>\.\d+)?(?:@|$)")

@@ -36,44 +36,37 @@ from waypost.model._limits import (
     OUTPUT_BYTES_MAX,
 )
 
+# The check kinds that any client may register.
 OpenKind = Literal["ttl", "http", "tcp", "grpc", "manual", "alias"]
-"""The check kinds that any client may register."""
+
 CheckKind = Literal[OpenKind, "script"]
 """The kind of a health check: "ttl", "http", "tcp", "grpc", "manual", "alias" or "script"."""
-DIALLED_KINDS: Final = ("http", "tcp", "grpc")
-"""The check kinds for which a node opens a connection to the target."""
+DIALLED_KINDS: Final = ("http", "tcp", "grpc")  # For these, a node connects to the target.
 CheckStatus = Literal["passing", "warning", "critical"]
 """The result of a health check."""
 NodeName = str
+
+# The parts are (service, instance id, node, check id). Either the service and the instance id are
+# empty, or the node is.
 CheckKey = tuple[ServiceName, InstanceId, NodeName, str]
-"""The key of a check as (service, instance id, node, check id).
 
-Either the service and the instance id are empty, or the node is empty.
-"""
-
+# A shorter interval would detect failures sooner, but would put more load on the target.
 INTERVAL_MS_DEFAULT: Final = 10_000
-"""The default probe interval.
+TIMEOUT_MS_DEFAULT: Final = 10_000  # As in Consul's HTTP and TCP checks.
 
-A shorter interval would detect failures sooner, but would put more load on the target.
-"""
-TIMEOUT_MS_DEFAULT: Final = 10_000
-"""The default probe timeout. Consul uses the same default for HTTP and TCP checks."""
-
+# The id of the check that shows whether a machine is alive. The name is Consul's. The session of an
+# agent is a TTL check with this id. A machine without an agent has no stored check, and always
+# counts as alive.
 ALIVE: Final = "serfHealth"
-"""The id of the check that shows whether a machine is alive. The name is Consul's.
 
-The session of an agent is a TTL check with this id. A machine without an agent has no stored check,
-and always counts as alive.
-"""
+# The time without a report after which an agent's machine counts as dead. Consul's gossip needs
+# about as long, and an agent needs at most 4 s to leave a node that hangs.
 SESSION_TTL_MS: Final = 6_000
-"""The time without a report after which an agent's machine counts as dead.
 
-Consul's gossip needs about as long, and an agent needs at most 4 s to leave a node that hangs.
-"""
+# The prefix of `Check.registered_from` for a check that runs on an agent. See `by_agent`.
 BY_AGENT: Final = "agent:"
-"""The prefix of ``Check.registered_from`` for a check that runs on an agent. See ``by_agent``."""
+# The header in which an agent names the origin of the request that it forwards.
 ORIGIN_HEADER: Final = "waypost-check-origin"
-"""The header in which an agent names the origin of the request that it forwards."""
 
 
 class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -203,17 +196,16 @@ class NodeEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str = ""
     tagged_addresses: dict[str, str] = {}
     meta: dict[str, str] = {}
+    # The revision at which the entry last changed. The registry assigns it, and clients send 0.
     revision: Revision = 0
-    """The revision at which the entry last changed.
-
-    The registry assigns this value. Clients leave it at 0 in requests.
-    """
 
 
+# The id prefixes of the critical checks that represent Consul's maintenance mode.
 MAINTENANCES: Final = ("_node_maintenance", "_service_maintenance:")
-"""The id prefixes of the critical checks that represent Consul's maintenance mode."""
+# The id prefix of the check that keeps an instance out while another service has its address.
 HOLD_PREFIX: Final = "_address_taken:"
-"""The id prefix of the check that keeps an instance out while another service has its address."""
+
+# The order in which `worst` compares health values. A higher number is worse.
 SEVERITIES: Final[dict[Health, int]] = {
     "passing": 0,
     "warning": 1,
@@ -221,7 +213,6 @@ SEVERITIES: Final[dict[Health, int]] = {
     "critical": 3,
     "draining": 4,
 }
-"""The order in which ``worst`` compares health values. A higher number is worse."""
 
 
 def worst(declared: Health, why: str, checks: Iterable[CheckState]) -> tuple[Health, str]:
@@ -312,10 +303,10 @@ def cut_output(output: str) -> str:
 # The secrets in the URL of a check
 
 _MASK: Final = "***"
+# Matches `user:password` or a lone token before the host. It captures `user:` and the rest.
 _USERINFO: Final = re.compile(r"(?<=//)(?:([^/?#@:]*:)|)([^/?#]*)(?=@)")
-"""Matches ``user:password`` or a lone token before the host. It captures ``user:`` and the rest."""
+# The length from which a value is masked wherever it occurs. A shorter one occurs by chance.
 _SHORTEST_SECRET_CHARS: Final = 8
-"""The length from which a value is masked wherever it occurs. A shorter one occurs by chance."""
 
 
 def masked_url(url: str) -> str:

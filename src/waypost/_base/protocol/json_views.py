@@ -14,6 +14,8 @@ from waypost.model import SITE_KEY, Cause, Health, InstanceId, Record, Revision,
 
 # It has an internal id, but is replicated state, which nodes of every release must compute alike.
 _HOLD_REASON: Final = re.compile(f"^check '{HOLD_PREFIX}.*")
+
+# A description of each `Silence.source` for people.
 SILENCE_TEXTS: Final = {
     "session": "connection lost or lease expired",
     "ttl": "TTL check expired",
@@ -21,7 +23,6 @@ SILENCE_TEXTS: Final = {
     "timeout": "check timed out",
     "restore": "restored from a backup",
 }
-"""A description of each ``Silence.source`` for people."""
 
 
 class InstanceView(msgspec.Struct, frozen=True, gc=False):
@@ -115,5 +116,5 @@ def _why_of(record: Record) -> str:
     return record.why and _HOLD_REASON.sub("another service has taken its address", record.why)
 
 
+# The event that ends the oldest part of an audit log, from which some lines were discarded.
 AUDIT_GAPS: Final = "discard-lines"
-"""The event that ends the oldest part of an audit log, from which some lines were discarded."""

@@ -14,8 +14,7 @@ class MissingSites(TooStale):
 
     def __init__(self, message: str, field: str = "") -> None:
         super().__init__(message)
-        self.field = field
-        """The comma-separated names of the sites whose link is down."""
+        self.field = field  # The comma-separated names of the sites whose link is down.
 
     def still_valid(self, cached: Iterable[Record]) -> list[Record]:
         """Return the cached records that this error does not contradict."""

@@ -11,6 +11,7 @@ Severity = Literal["critical", "error", "warning"]
 consumers are harmed, and ``warning`` that the registry works but needs attention.
 """
 
+# Each kind of problem has an alert and a runbook entry named `Waypost<kind>`.
 KINDS: Final = (
     "NoQuorum",
     "MemberDown",
@@ -53,9 +54,8 @@ KINDS: Final = (
     "SiteLinkDown",
     "UpgradeUnfinished",
 )
-"""The kinds of problems. Each kind has an alert and a runbook entry named ``Waypost<kind>``."""
-CLOCK_POOR_S: Final = 60
-"""The clock skew that is reported. A larger skew makes the audit log's timestamps misleading."""
+
+CLOCK_POOR_S: Final = 60  # This skew is reported. More makes the audit log's timestamps misleading.
 
 
 class NodeProblem(msgspec.Struct, frozen=True, gc=False):

@@ -5,8 +5,10 @@ from typing import Final
 from waypost.model import Instance
 
 TLS_SCHEMES: Final = frozenset(("https", "wss", "grpcs"))
+
+# The schemes that the APIs translate, in order of precedence for a port with several names.
 SCHEMES: Final = ("grpcs", "https", "grpc", "http")
-"""The schemes that the APIs translate, in order of precedence for a port with several names."""
+
 _WITH_TLS: Final = {"": "https", "http": "https", "grpc": "grpcs"}
 
 

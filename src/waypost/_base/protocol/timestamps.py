@@ -7,11 +7,10 @@ from typing import Final
 from waypost._base.protocol.durations import parse_duration
 from waypost.errors import Invalid
 
+# Matches a relative time such as "2h". The unit is required, because a plain number such as
+# 20261224 is parsed as a date.
 _AGO: Final = re.compile(r"[^:]*[smhd]")
-"""Matches a relative time such as "2h".
 
-The unit is required, because a plain number such as 20261224 is parsed as a date.
-"""
 _OF_DAY: Final = re.compile(r"[0-9]{1,2}:.*")
 
 

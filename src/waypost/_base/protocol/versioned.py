@@ -85,8 +85,8 @@ class _Field(NamedTuple):
     encode_name: str
     default: Any
     since: int
+    # The version of each literal value, or of None, that is newer than the field.
     new_values: Mapping[object, int]
-    """The version of each literal value, or of None, that is newer than the field."""
 
 
 @cache

@@ -20,11 +20,7 @@ from waypost.errors import Invalid, redacted, shortened
 
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
-ADDRESSES_MAX: Final = 64
-"""The maximum number of addresses in a list.
-
-A client may have to try every address, so a longer list would make connecting too slow.
-"""
+ADDRESSES_MAX: Final = 64  # A client may have to try them all, so more would make connecting slow.
 _SCHEME: Final = "waypost"
 _REMEDY: Final = "Use 'host:port', or 'waypost://host:port,host:port' for several nodes."
 

@@ -36,31 +36,29 @@ from waypost._base.protocol.access.verify_node import fingerprint_of
 from waypost.errors import Invalid
 
 SigningKey = ec.EllipticCurvePrivateKey
+
+# The OID of the certificate extension that contains the registry's public key. OIDs under 2.25 are
+# UUIDs and need no registration (X.667). The OID is stored as a string because clients may use a
+# version of the `cryptography` package older than 44, whose `ObjectIdentifier` class rejects such
+# large numbers.
 REGISTRY_OF_NODE: Final = "2.25.319923966416164619129701922861794796112"
-"""The OID of the certificate extension that contains the registry's public key.
 
-OIDs under 2.25 are UUIDs and need no registration (X.667). The OID is stored as a string because
-clients may use a version of the ``cryptography`` package older than 44, whose ``ObjectIdentifier``
-class rejects such large numbers.
-"""
+# The group order of the P-256 curve (FIPS 186-5).
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-"""The group order of the P-256 curve (FIPS 186-5)."""
+
+# The bytes from which a private key is derived. They are 16 more than the curve's group order has,
+# so reducing the number modulo the order introduces negligible bias (FIPS 186-5, A.2.1).
 _RANDOM_BYTES: Final = 48
-"""The number of random bytes used to derive a private key.
 
-This is 16 bytes longer than the curve's group order, so reducing the number modulo the order
-introduces negligible bias (FIPS 186-5, A.2.1).
-"""
+# The default start of a certificate's validity period. A machine without a clock battery may boot
+# with its clock set to 1970, and must still accept the certificate.
 _BEGINS: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-"""The default start of a certificate's validity period.
 
-A machine without a clock battery may boot with its clock set to 1970, and must still accept the
-certificate.
-"""
+# The end of validity for a certificate that never expires (RFC 5280, section 4.1.2.5).
 _ENDS: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
-"""The end of validity for a certificate that never expires (RFC 5280, section 4.1.2.5)."""
-_SERIAL_BYTES: Final = 16
-"""The length of a certificate serial number in bytes. RFC 5280 allows at most 20."""
+_SERIAL_BYTES: Final = 16  # RFC 5280 allows at most 20.
+
+# Strict verifiers, such as Python's `ssl` module, reject a CA certificate without this extension.
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -72,10 +70,8 @@ _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     encipher_only=False,
     decipher_only=False,
 )
-"""The key usage extension for CA certificates.
 
-Strict verifiers, such as Python's ``ssl`` module, reject CA certificates that lack this extension.
-"""
+# The key usage "digital signature" alone, which SPIFFE requires of a leaf certificate.
 _SIGNS_HANDSHAKES: Final = x509.KeyUsage(
     digital_signature=True,
     content_commitment=False,
@@ -87,7 +83,6 @@ _SIGNS_HANDSHAKES: Final = x509.KeyUsage(
     encipher_only=False,
     decipher_only=False,
 )
-"""The key usage "digital signature" alone, which SPIFFE requires of a leaf certificate."""
 
 
 def derive(secret: bytes, label: bytes, length: int) -> bytes:

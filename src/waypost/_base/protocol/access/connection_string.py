@@ -44,14 +44,14 @@ _ITEM: Final = re.compile(r"(?:(?P<service>[^=]+)=)?(?P<address>[^=/]+:\d+)")
 
 _SCHEME: Final = "waypost://"
 _JWT: Final = "jwt:"
+
+# 'waypost allow' prints this before a connection string. The parser strips it, so that users can
+# save the command's output to a file without editing it.
 _VARIABLE: Final = "WAYPOST="
-"""The prefix that 'waypost allow' prints before a connection string.
 
-The parser strips this prefix, so users can save the command's output to a file without editing it.
-"""
-
+# The part of a generated secret that follows its prefix, such as `wpt_`.
 _SECRET: Final = re.compile(r"(?<=wp[nst]_)\w+")
-"""The part of a generated secret that follows its prefix, such as ``wpt_``."""
+
 _WITH_NAMESPACE: Final = re.compile(r"(?P<addresses>.*[^/])/(?P<namespace>[\w-]{1,63})")
 _FINGERPRINT: Final = re.compile(r"[0-9a-f]{32}")
 _PATH: Final = re.compile(r"[/~\\]|\.\.?[/\\]|[A-Za-z]:[/\\]|\$\{?\w+\}?/")
@@ -102,14 +102,11 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     addresses: tuple[Address, ...]
     token: str = ""
     fingerprint: str = ""
-    namespace: str = ""
-    """The default namespace for the names of services, or "" if the string sets none."""
-    jwt_file: Path | None = None
-    """The file with the JWT that the client exchanges for a token, or None."""
-    file: Path | None = None
-    """The file from which the connection string was loaded, or None if it was passed directly."""
+    namespace: str = ""  # The default for the names of services, or "" if the string sets none.
+    jwt_file: Path | None = None  # Holds the JWT that the client exchanges for a token.
+    file: Path | None = None  # Where the string was loaded from, or None if it was passed directly.
+    # The end of an error message if the string is the value of `$WAYPOST`, or else "".
     advice: str = ""
-    """The end of an error message if the string is the value of ``$WAYPOST``, or else ""."""
 
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"

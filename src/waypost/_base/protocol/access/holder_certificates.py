@@ -12,8 +12,9 @@ from typing import Final
 
 from waypost._base.protocol.access.identities import Credential, Identity
 
+# The end of a holder's name. No identity has two "@", so the name is never an identity's.
 _SUFFIX: Final = "@machine"
-"""The end of a holder's name. No identity has two "@", so the name is never an identity's."""
+
 _HASH_DIGITS: Final = 16
 
 

@@ -45,58 +45,44 @@ from waypost.model import (
 )
 from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
+# Changing one identity scans all of them, so the limit keeps such changes fast. One trust rule can
+# have 7,500, which is enough for the agents of 5,000 machines and their turnover.
 IDENTITIES_MAX: Final = 16_000
-"""The maximum number of identities.
 
-Changing one identity requires a scan of all identities, so the limit keeps such changes fast.
-One trust rule can have 7,500, which is enough for the agents of 5,000 machines and their turnover.
-"""
+# The tokens per identity, apart from those that have a holder. A rotation needs several, because
+# the old tokens stay valid for a while.
 CREDENTIALS_MAX: Final = 4
-"""The maximum number of tokens per identity, apart from those that have a holder.
 
-An identity needs several tokens during a rotation, because the old tokens stay valid for a while.
-"""
-HOLDERS_MAX: Final = 100
-"""The maximum number of holders per identity, which exceeds the machines that one deploy visits."""
+HOLDERS_MAX: Final = 100  # Per identity. It exceeds the machines that one deploy visits.
+# The identity of clients that have the cluster secret or connect through a node's Unix socket.
 OPERATOR: Final = "operator"
-"""The identity of clients that have the cluster secret or connect through a node's Unix socket."""
-ANY_NAMESPACE: Final = "*/"
-"""The prefix of a pattern that applies to every namespace."""
-EVERYTHING: Final = "*/*"
-"""The pattern for all services or keys of all namespaces."""
+ANY_NAMESPACE: Final = "*/"  # The prefix of a pattern that applies to every namespace.
+EVERYTHING: Final = "*/*"  # The pattern for all services or keys of all namespaces.
 
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+# The grants that name services, machines or identities. The others name keys.
 _NAMING_GRANTS: Final = "calls", "register", "resolve", "operate", "agent", "nomad", "deploy"
-"""The grants that name services, machines or identities. The others name keys."""
 
 
 class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The permissions of an identity, as lists of names or prefix patterns."""
 
+    # The services whose instances the identity may register, update and deregister.
     register: tuple[str, ...] = ()
-    """The services whose instances the identity may register, update and deregister."""
-    resolve: tuple[str, ...] = ()
-    """The services whose instances the identity may look up."""
+    resolve: tuple[str, ...] = ()  # The services whose instances the identity may look up.
+    # The services whose instances the identity may drain and remove, regardless of owner.
     operate: tuple[str, ...] = ()
-    """The services whose instances the identity may drain and remove, regardless of owner."""
-    keys: tuple[str, ...] = ()
-    """The keys that the identity may read, write and lock."""
-    keys_read: tuple[str, ...] = ()
-    """The keys that the identity may read."""
-    admin: bool = False
-    """Whether the identity has all permissions, including the right to manage identities."""
-    agent: tuple[str, ...] = ()
-    """The machines for which the identity may run ``waypost agent``."""
-    viewer: bool = False
-    """Whether the identity may read everything except keys and backups, or only its namespace."""
+    keys: tuple[str, ...] = ()  # The keys that the identity may read, write and lock.
+    keys_read: tuple[str, ...] = ()  # The keys that the identity may read.
+    admin: bool = False  # It has all permissions, including the right to manage identities.
+    agent: tuple[str, ...] = ()  # The machines for which the identity may run `waypost agent`.
+    viewer: bool = False  # It may read everything except keys and backups, or only its namespace.
+    # The machines on which the identity may remove the services of Nomad's jobs.
     nomad: tuple[str, ...] = ()
-    """The machines on which the identity may remove the services of Nomad's jobs."""
-    namespace: str = ""
-    """The default namespace, which also applies to the services and keys in these grants."""
-    calls: tuple[str, ...] = ()
-    """The services that the identity may call, and therefore also look up."""
+    namespace: str = ""  # The default one, which also applies to the services and keys here.
+    calls: tuple[str, ...] = ()  # The services that it may call, and therefore also look up.
+    # The exact names of the identities whose tokens the identity may obtain, as their holder.
     deploy: tuple[str, ...] = ()
-    """The exact names of the identities whose tokens the identity may obtain, as their holder."""
 
     @property
     def lookups(self) -> tuple[str, ...]:
@@ -116,33 +102,25 @@ class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     happens long after ``ended_ms``.
     """
 
-    latest_ms: int
-    """The cluster time at which the token would expire if downtime did not count."""
-    until_wall_ms: int
-    """The Unix time at which the token expires, by the clock before the latest downtime."""
-    began_wall_ms: int
-    """The Unix time at which the token's first downtime began."""
-    ended_ms: int
-    """The cluster time at which the latest downtime ended."""
+    latest_ms: int  # The cluster time at which the token would expire if downtime did not count.
+    until_wall_ms: int  # The Unix time of the expiry, by the clock before the latest downtime.
+    began_wall_ms: int  # The Unix time at which the token's first downtime began.
+    ended_ms: int  # The cluster time at which the latest downtime ended.
 
 
 class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The hash of a token that authenticates an identity."""
 
     sha256: bytes
-    until_ms: int = 0
-    """The cluster time at which the token expires, or 0 if it never expires."""
-    is_logged_out: bool = False
-    """Whether the client has ended the token, which then does not count as expired."""
+    until_ms: int = 0  # The cluster time at which the token expires, or 0 if it never expires.
+    is_logged_out: bool = False  # The client has ended the token, so it does not count as expired.
     downtime: Downtime | None = None
+    # The claims that a trust rule has accepted. They are checked again if the rule changes.
     claims: Claims = {}
-    """The claims that a trust rule has accepted. They are checked again if the rule changes."""
-    is_shared: bool = False
-    """Whether several logins may have received the token, so that a logout must not end it."""
-    holder: str = ""
-    """The machine for which the token was obtained, or "" for any other token."""
+    is_shared: bool = False  # Several logins may have the token, so a logout must not end it.
+    holder: str = ""  # The machine for which the token was obtained, or "" for any other token.
+    # Whether `holder` is an identity that has obtained the token with its grant `deploy`.
     is_delegated: bool = False
-    """Whether ``holder`` is an identity that has obtained the token with its grant ``deploy``."""
 
     @property
     def latest_ms(self) -> int:
@@ -153,10 +131,8 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class FormerHolder(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A holder whose token a deploy has ended. Its certificates can outlive that token."""
 
-    departed_ms: int
-    """The cluster time at which the token ended."""
-    ended_ms: int
-    """The cluster time at which a deploy last ended its certificates too, or 0."""
+    departed_ms: int  # The cluster time at which the token ended.
+    ended_ms: int  # The cluster time at which a deploy last ended its certificates too, or 0.
 
 
 class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -164,32 +140,27 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: str
     grants: Grants
-    generation: int
-    """A version number that changes whenever the grants or credentials change."""
+    generation: int  # Changes whenever the grants or credentials change.
     credentials: tuple[Credential, ...] = ()
+    # The tokens that have recently expired, oldest first. They authenticate nobody.
     expired: tuple[Credential, ...] = ()
-    """The tokens that have recently expired, oldest first. They authenticate nobody."""
+    # Whether a workload has lost its trust rule, and exists only until its resources are gone.
     is_revoked: bool = False
-    """Whether a workload has lost its trust rule, and exists only until its resources are gone."""
-    lifetime_ms: int = 0
-    """The lifetime that an admin has set, or 0. A rotation applies it to the new token."""
+    lifetime_ms: int = 0  # As an admin has set it, or 0. A rotation applies it to the new token.
+    # The value in the identity's certificates for mutual TLS. A new value ends all of them.
     stamp: str = ""
-    """The value in the identity's certificates for mutual TLS. A new value ends all of them."""
+    # The holders whose tokens a deploy has ended, by `holder_key`.
     former_holders: Annotated[dict[str, FormerHolder], since(V2)] = {}
-    """The holders whose tokens a deploy has ended, by ``holder_key``."""
 
 
 class Whoami(msgspec.Struct, frozen=True, gc=False):
     """The identity of a connection, as the node sees it."""
 
-    identity: str
-    """The name, or "" for a client without a token while authentication is not enforced."""
+    identity: str  # The name, or "" without a token while authentication is not enforced.
     grants: Grants
     mode: AuthMode
-    token_left_ms: int = 0
-    """The time until the token expires, or 0 if it never expires."""
-    holder: str = ""
-    """The machine for which the token was obtained, or ""."""
+    token_left_ms: int = 0  # The time until the token expires, or 0 if it never does.
+    holder: str = ""  # The machine for which the token was obtained, or "".
 
 
 class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -200,11 +171,9 @@ class Quota(msgspec.Struct, frozen=True, array_like=True, gc=False):
     bytes: int
 
 
+# The default definitions of built-in identities. An admin overrides one by creating an identity
+# with the same name.
 IMPLIED: Final = {DNS: Identity(DNS, Grants(resolve=("*",)), generation=0)}
-"""The default definitions of built-in identities.
-
-An admin can override a default by creating an identity with the same name.
-"""
 
 
 def covers(patterns: Collection[str], name: str) -> bool:

@@ -18,43 +18,39 @@ import msgspec
 from waypost.errors import Invalid
 from waypost.model import MTLS_KEY, SITE_KEY, Instance, InstanceId, Revision, ServiceName
 
+# How long a certificate lasts. Clients renew it daily, so they survive an outage of six days.
 LIFETIME_S: Final = 7 * 86_400
-"""How long a certificate lasts. Clients renew it daily, so they survive an outage of six days."""
-RENEW_S: Final = 86_400
-"""The interval at which a client renews its certificate."""
+RENEW_S: Final = 86_400  # How often a client renews its certificate.
+# The age at which a certificate needs attention. Until then, a failed renewal may be an outage.
 OVERDUE_S: Final = 2 * RENEW_S
-"""The age at which a certificate needs attention. Until then, a failed renewal may be an outage."""
-BACKDATED_S: Final = 3_600
-"""How long before its issue a certificate is valid, which allows for clocks that differ."""
+BACKDATED_S: Final = 3_600  # A certificate is valid this long before its issue, as clocks differ.
+# The purpose of a signing request, so that it cannot be used for another kind of certificate.
 PURPOSE: Final = b"mutual TLS"
-"""The purpose of a signing request, so that it cannot be used for another kind of certificate."""
+# How long an inbound proxy reports a caller after its last connection. It covers a nightly job.
 REMEMBERED_S: Final = 86_400
-"""How long an inbound proxy reports a caller after its last connection. It covers a nightly job."""
+# The maximum size of a request, which fits all callers that an inbound proxy remembers.
 MESSAGE_BYTES_MAX: Final = 128 << 10
-"""The maximum size of a request, which fits all callers that an inbound proxy remembers."""
-SILENCE_S: Final = 1.0
-"""How long an inbound proxy waits for a caller's first bytes.
 
-After that, it assumes a protocol in which the server sends first, and connects to the program.
-"""
-SPARE_S: Final = 60.0
-"""How long a TLS connection to an inbound proxy stays open while it is unused."""
-SPARES_MAX: Final = 128
-"""The spares of a client or a local port. That exceeds the concurrent calls of most programs."""
+# How long an inbound proxy waits for a caller's first bytes. After that, it assumes a protocol in
+# which the server sends first, and connects to the program.
+SILENCE_S: Final = 1.0
+
+SPARE_S: Final = 60.0  # How long an unused TLS connection to an inbound proxy stays open.
+SPARES_MAX: Final = 128  # Per client or local port. Most programs have fewer concurrent calls.
+# How long a spare has for the status line. Most callers then still have time for a handshake.
 REUSE_S: Final = 0.5
-"""How long a spare has for the status line. Most callers then still have time for a handshake."""
-NO_STAMP: Final = "0"
-"""The stamp of an identity that the catalog does not store, and that therefore has no grant."""
+NO_STAMP: Final = "0"  # The stamp of an identity that is not in the catalog, and so has no grant.
+
+# The fix for a failed handshake.
 CHECK_CLOCKS: Final = (
     "Check the clocks of both machines, and that no other program has the address."
 )
-"""The fix for a failed handshake."""
 
 # The protocol names that a TLS handshake negotiates (ALPN)
 HTTP1: Final = "http/1.1"
 HTTP2: Final = "h2"
+# The caller is an outbound proxy or a Python client that reuses TLS. It gets a status line.
 PROXIED: Final = "waypost"
-"""The caller is an outbound proxy or a Python client that reuses TLS. It gets a status line."""
 
 # The first word of that status line. A reason follows ``DENIED`` and ``UNAVAILABLE``.
 ACCEPTED: Final = b"200"
@@ -68,10 +64,8 @@ _ADDRESS: Final = re.compile(r"[0-9a-f.:]{0,45}(%[\w.-]{1,16})?", re.ASCII)
 class SignRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request for a certificate of the connection's identity."""
 
-    request: bytes
-    """A signing request (RFC 2986) in DER encoding, for ``PURPOSE``."""
-    service: ServiceName = ""
-    """The full name that the client serves, or "" if it only calls."""
+    request: bytes  # A signing request (RFC 2986) in DER encoding, for `PURPOSE`.
+    service: ServiceName = ""  # The full name that the client serves, or "" if it only calls.
 
 
 class Signed(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -83,8 +77,8 @@ class Signed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamp: str
 
 
+# `verified` if a caller has a current certificate and the grant. Enforcement refuses others.
 Verdict = Literal["verified", "no grant", "revoked", "plaintext"]
-"""``verified`` if a caller has a current certificate and the grant. Enforcement refuses others."""
 
 
 class SeenCaller(msgspec.Struct, frozen=True, gc=False):
@@ -103,8 +97,7 @@ class ReportedCaller(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A caller as one inbound proxy has last seen it."""
 
     name: str
-    stamp: str
-    """The stamp in the caller's certificate, or "" for plaintext."""
+    stamp: str  # The stamp in the caller's certificate, or "" for plaintext.
     was_verified: bool
     ago_s: int
 
@@ -113,41 +106,31 @@ class InboundReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The request with which an inbound proxy confirms its ``Admission``, and polls for another."""
 
     service: ServiceName
-    known: bytes
-    """The ``digest`` of the admission that the proxy applies."""
-    id: InstanceId = ""
-    """The instance, or "" until it is registered."""
+    known: bytes  # The `digest` of the admission that the proxy applies.
+    id: InstanceId = ""  # The instance, or "" until it is registered.
     incarnation: int = 0
-    enforced_at: Revision = 0
-    """The ``enforced_at`` of the admission that the proxy applies."""
-    expects_enforcement: bool = False
-    """Whether the instance's own file has ``mtls = "enforced"``."""
+    enforced_at: Revision = 0  # The `enforced_at` of the admission that the proxy applies.
+    expects_enforcement: bool = False  # Whether the instance's own file has `mtls = "enforced"`.
     callers: tuple[ReportedCaller, ...] = ()
-    bypasses: tuple[int, ...] = ()
-    """The ports on which other machines can reach the program itself."""
+    bypasses: tuple[int, ...] = ()  # The ports on which other machines reach the program itself.
     certificate_age_s: int = 0
+    # Whether the program is deployed, but its machine lacks the rules that protect its port.
     is_open_to_neighbors: bool = False
-    """Whether the program is deployed, but its machine lacks the rules that protect its port."""
 
 
 class Admission(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The callers that may connect to a service."""
 
+    # The revision at which the enforcement began, or 0 if every caller is admitted. Each proxy
+    # confirms the enforcement by reporting this value. With a flag instead, an old report would
+    # count again after the enforcement has been switched off and on.
     enforced_at: Revision
-    """The revision at which the enforcement began, or 0 if every caller is admitted.
-
-    Each proxy confirms the enforcement by reporting this value. With a flag instead, an old report
-    would count again after the enforcement has been switched off and on.
-    """
+    # The stamp of each identity whose `calls` grant covers the service, and of its holders.
     stamps: dict[str, str]
-    """The stamp of each identity whose ``calls`` grant covers the service, and of its holders."""
+    # The fingerprints of the current and the previous cluster secret. If they change, the proxy
+    # must renew its certificate to receive the new root certificates.
     fingerprints: tuple[str, str]
-    """The fingerprints of the current and the previous cluster secret.
-
-    If they change, the proxy must renew its certificate to receive the new root certificates.
-    """
-    keeps_connections: bool = False
-    """The service's call setting ``keep_connections``."""
+    keeps_connections: bool = False  # The service's call setting `keep_connections`.
 
     @property
     def is_enforced(self) -> bool:
@@ -162,10 +145,8 @@ class ProtectionRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request to show or change whether a service is enforced. The response is ``Protection``."""
 
     service: ServiceName
-    is_enforced: bool | None = None
-    """The new setting, or None to only show the state."""
-    anyway: bool = False
-    """Whether to proceed even if the change would cut off callers."""
+    is_enforced: bool | None = None  # The new setting, or None to only show the state.
+    anyway: bool = False  # Proceed even if the change would cut off callers.
 
 
 class Protection(msgspec.Struct, frozen=True, gc=False):

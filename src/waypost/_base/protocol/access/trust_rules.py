@@ -38,38 +38,34 @@ from waypost._base.protocol.access.identities import Grants, refuse_lists, valid
 from waypost.errors import Invalid
 from waypost.model._limits import NODE_CHARS_MAX
 
-RULES_MAX: Final = 64
-"""The maximum number of trust rules. Each login compares its JWT with all of them."""
-PRECEDENTS_MAX: Final = 2 * RULES_MAX
-"""The number of precedents that a rule retains, which is enough for two keys per older rule."""
+RULES_MAX: Final = 64  # Each login compares its JWT with all rules.
+PRECEDENTS_MAX: Final = 2 * RULES_MAX  # Per rule. That is enough for two keys per older rule.
+
+# The default for the maximum lifetime of a token that a login returns. A client renews such a token
+# while five minutes or more are left, which outlasts a failover.
 LIFETIME_MS: Final = 900_000
-"""The default for the maximum lifetime of a token that a login returns.
 
-A client renews such a token while five minutes or more are left, which outlasts a failover.
-"""
-LEEWAY_MS: Final = 60_000
-"""The default for the tolerated difference between clocks. It covers a machine without NTP."""
+LEEWAY_MS: Final = 60_000  # The default tolerance for clocks. It covers a machine without NTP.
+
+# The text that `{name}` matches if it becomes a part of a service name. Service names ignore case,
+# so uppercase letters would give two subjects the same service. With dots, a name could select a
+# namespace or a site.
 _SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
-"""The text that ``{name}`` matches if it becomes a part of a service name.
 
-Service names ignore case, so uppercase letters would give two subjects the same service. With dots,
-a name could select a namespace or a site.
-"""
+# The text that `{name}` matches if it becomes a part of a namespace, which is a DNS label.
 _NAMESPACE: Final = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
-"""The text that ``{name}`` matches if it becomes a part of a namespace, which is a DNS label."""
+
+# The text that `{name}` matches otherwise, which includes the names of machines.
 _HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
-"""The text that ``{name}`` matches otherwise, which includes the names of machines."""
+
 _TRUST_DOMAIN: Final = re.compile(r"spiffe://[^/]+")
 
-CLAIMS_MAX: Final = 8
-"""The maximum number of claims that a rule requires, which bounds the work for a login."""
-_LEEWAYS_MS: Final = range(3_600_000 + 1)
-"""The allowed leeways. A longer one would outlast most JWTs."""
+CLAIMS_MAX: Final = 8  # The claims that a rule may require. This bounds the work for a login.
+_LEEWAYS_MS: Final = range(3_600_000 + 1)  # A longer one would outlast most JWTs.
+# A shorter lifetime leaves no time to renew. Long ones are for Nomad, which never renews tokens.
 _LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
-"""The allowed lifetimes. A shorter one leaves no time to renew.
 
-Long ones are allowed because Nomad never renews its tokens.
-"""
+# The public issuers, each with the claims whose value starts with a repository's owner.
 _OWNER_CLAIMS: Final = {
     "https://token.actions.githubusercontent.com": (
         "repository_owner",
@@ -82,7 +78,7 @@ _OWNER_CLAIMS: Final = {
     ),
     "https://gitlab.com": ("namespace_path", "namespace_id", "project_path", "project_id", "sub"),
 }
-"""The public issuers, each with the claims whose value starts with a repository's owner."""
+
 _RULE_NAME: Final = re.compile(r"[a-z0-9][a-z0-9_-]{0,31}")
 
 
@@ -92,31 +88,27 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     issuer: str
     audience: str
+    # The name and the glob of each required claim, or only the glob of the subject.
     claims: str | tuple[tuple[str, str], ...]
-    """The name and the glob of each required claim, or only the glob of the subject."""
-    grants: Grants
-    """The grants, in which ``{name}`` stands for the matched part of a claim."""
+    grants: Grants  # The grants, in which `{name}` stands for the matched part of a claim.
     lifetime_ms: int = LIFETIME_MS
-    jwks_file: str = ""
-    """The file on each node that holds the issuer's keys, or "" to use OIDC discovery."""
-    ca_file: str = ""
-    """The file on each node that holds the CA for discovery, or "" for the system's CAs."""
-    token_file: str = ""
-    """The file on each node that holds a bearer token for discovery, or "" to send none."""
+    jwks_file: str = ""  # The file on each node with the issuer's keys, or "" for OIDC discovery.
+    ca_file: str = ""  # The file on each node with the CA for discovery, or "" for the system's.
+    token_file: str = ""  # The file on each node with a bearer token for discovery, or "" for none.
+    # Whether `{name}` also matches uppercase letters, and converts them to lowercase.
     lowercases_name: bool = False
-    """Whether ``{name}`` also matches uppercase letters, and converts them to lowercase."""
-    jwks_url: str = ""
-    """The URL of the issuer's keys, or "" to use the file or OIDC discovery."""
+    jwks_url: str = ""  # The URL of the issuer's keys, or "" to use the file or OIDC discovery.
+    # How long a JWT is accepted before and after its period of validity.
     leeway_ms: int = LEEWAY_MS
-    """How long a JWT is accepted before and after its period of validity."""
 
     # The catalog, which stores the rule, maintains the remaining fields.
+
+    # The rule's version. It changes on an edit or a revocation, so that logins get new tokens.
     serial: int = 0
-    """The rule's version. It changes on an edit or a revocation, so that logins get new tokens."""
+    # The `serial` at which the rule was added or last widened. A lower one is an older rule.
     since: int = 0
-    """The ``serial`` at which the rule was added or last widened. A lower one is an older rule."""
+    # One hash for each pair of an older rule and a key for which this rule has a precedent.
     precedents: tuple[str, ...] = ()
-    """One hash for each pair of an older rule and a key for which this rule has a precedent."""
 
     @property
     def globs(self) -> tuple[tuple[str, str], ...]:
@@ -142,17 +134,14 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Match(NamedTuple):
     """The result of ``match_claims`` for claims that a rule accepts."""
 
-    name: str
-    """The value of ``{name}``, or the rule's name if no glob contains the placeholder."""
-    claims: Claims
-    """The subject, and the claims and list items that have matched."""
+    name: str  # The value of `{name}`, or the rule's name if no glob contains the placeholder.
+    claims: Claims  # The subject, and the claims and list items that have matched.
 
 
 class Mismatch(NamedTuple):
     """The result of ``match_claims`` for claims that a rule refuses."""
 
-    unmet: list[tuple[str, str]]
-    """The name and the glob of each required claim that does not match."""
+    unmet: list[tuple[str, str]]  # The name and glob of each required claim that does not match.
 
 
 def claimed_issuer(payload: Mapping[str, object]) -> object:

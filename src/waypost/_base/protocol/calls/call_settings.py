@@ -11,36 +11,33 @@ import msgspec
 from waypost.errors import Invalid
 
 SAFE_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "TRACE"))
-IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}
-"""The idempotent HTTP methods, as defined in RFC 9110, section 9.2.2."""
+IDEMPOTENT_METHODS: Final = SAFE_METHODS | {"PUT", "DELETE"}  # RFC 9110, section 9.2.2.
 
 PolicyName = Literal["affinity", "least_response_time", "random", "round_robin", "weighted"]
 """The name of a load-balancing policy."""
 
 DEFAULT_POLICY: Final[PolicyName] = "least_response_time"
-DEFAULT_MAX_ATTEMPTS: Final = 3
-"""Three attempts reach every replica of a typical small service."""
-DEFAULT_WAIT_MS: Final = 3_000
-"""The wait covers a quick restart. HAProxy's default retries take as long."""
-CALLER_KEY: Final = "caller"
-"""The affinity key that gives each calling process one instance."""
+DEFAULT_MAX_ATTEMPTS: Final = 3  # Three attempts reach every replica of a typical small service.
+DEFAULT_WAIT_MS: Final = 3_000  # Covers a quick restart. HAProxy's default retries take as long.
+CALLER_KEY: Final = "caller"  # The affinity key that gives each calling process one instance.
+
+# Header and cookie names are tokens (RFC 9110, section 5.6.2).
 KEY_PATTERN: Final = "^(caller|(header|cookie):[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128})$"
-"""Header and cookie names are tokens (RFC 9110, section 5.6.2)."""
+
 SERVER_NAME_PATTERN: Final = r"^(?=.{1,253}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*$"
-ATTEMPTS_MAX: Final = 10
-"""More attempts would multiply the load on a service that is already failing."""
+ATTEMPTS_MAX: Final = 10  # More would multiply the load on a service that is already failing.
+# A longer limit is probably a mistake in the unit. To allow longer calls, omit the limit.
 TIMEOUT_MS_MAX: Final = 3_600_000
-"""A longer limit is probably a mistake in the unit. To allow longer calls, omit the limit."""
+# A waiting call blocks one of the caller's workers, and a longer gap is not a restart.
 WAIT_MS_MAX: Final = 60_000
-"""A waiting call blocks one of the caller's workers, and a longer gap is not a restart."""
-GLOBS_MAX: Final = 32
-"""Each glob costs a match per call, and becomes a route in xDS."""
+GLOBS_MAX: Final = 32  # Each glob costs a match per call, and becomes a route in xDS.
+# The limit fits long gRPC method names, and keeps the settings of a service below 8 KiB.
 GLOB_CHARS_MAX: Final = 200
-"""The limit fits long gRPC method names, and keeps the settings of a service below 8 KiB."""
-_WILDCARDS_MAX: Final = 4
-"""In Java and Node, each wildcard multiplies the time that a match can take."""
+_WILDCARDS_MAX: Final = 4  # In Java and Node, each one multiplies the time that a match can take.
+
+# A method and the characters of a path (RFC 3986, section 3.3), which exclude "?" and "[".
 _HTTP_GLOB: Final = r"([A-Z][A-Z-]*|\*) [/*][\w.~%!$&'()*+,;=:@/-]*"
-"""A method and the characters of a path (RFC 3986, section 3.3), which exclude "?" and "["."""
+
 _GRPC_GLOB: Final = r"/[\w.*]+/[\w*]+|/[\w.]*\*[\w.*]*"
 
 

@@ -15,25 +15,23 @@ from urllib.parse import quote
 
 from waypost._base.net.host_port import join_host_port
 
+# The request header with the target. If a request has several targets, the last one counts.
+# Python's gRPC channels put the target in their user agent instead, after this name and a slash.
+# The user agent belongs to the connection, while metadata would add 4% to the CPU time of every
+# call.
 TARGET_HEADER: Final = "waypost-service"
-"""The request header with the target. If a request has several targets, the last one counts.
 
-Python's gRPC channels put the target in their user agent instead, after this name and a slash. The
-user agent belongs to the connection, while metadata would add 4% to the CPU time of every call.
-"""
+# The response header or gRPC trailer with which a hook repeats the target that it has rejected.
 REJECTED_HEADER: Final = "waypost-rejected"
-"""The response header or gRPC trailer with which a hook repeats the target that it has rejected."""
+
+# Added to every HTTP health probe. A check can target the registry's own HTTP API, which recognizes
+# such a probe by this header, and does not give it the permissions of a local client.
 PROBE_HEADER: Final = "waypost-probe"
-"""The header that is added to every HTTP health probe.
 
-A check can target the registry's own HTTP API. The registry uses this header to recognize such
-probes, so that it does not give them the permissions of a local client.
-"""
+# The header with which the proxy marks a request that it counts as a part of a web page. A hook
+# reports such a request in the same way, so that a rollout does not count it as a call.
 PAGE_HEADER: Final = "waypost-page"
-"""The header with which the proxy marks a request that it counts as a part of a web page.
 
-A hook reports such a request in the same way, so that a rollout does not count it as a call.
-"""
 MISDIRECTED: Final = 421
 
 

@@ -28,16 +28,12 @@ _DNS_NAME: Final = re.compile(r"[a-z0-9_-]{1,63}(?:\.[a-z0-9_-]{1,63})*")
 class GrpcPort(NamedTuple):
     """The port of a gRPC call, which by default is the one named ``grpcs`` or ``grpc``."""
 
-    number: int | None = None
-    """The port in the caller's address."""
+    number: int | None = None  # The port in the caller's address.
 
 
+# The port that a caller asks for. An `int` is the port in an HTTP URL, and None means that the URL
+# has none. A gRPC call always passes a `GrpcPort`, with or without a number.
 WantedPort = int | GrpcPort | None
-"""The port that a caller asks for.
-
-An ``int`` is the port in an HTTP URL, and None means that the URL has none. A gRPC call always
-passes a ``GrpcPort``, with or without a number.
-"""
 
 
 class Destination(msgspec.Struct, frozen=True, gc=False):

@@ -17,25 +17,25 @@ from typing import Final, NamedTuple
 
 from waypost.model import written_name
 
-DOMAINS: Final = ("consul", "waypost")
-"""The domains that every registry serves."""
-DEFAULT_SITE: Final = "dc1"
-"""Consul's default name for a datacenter."""
+DOMAINS: Final = ("consul", "waypost")  # The domains that every registry serves.
+DEFAULT_SITE: Final = "dc1"  # Consul's default name for a datacenter.
 
+# Prevents the labels "node", "addr" and "ns" from being read as the name of a site.
 _NOT_KEYWORD: Final = r"(?!(?:node|addr|ns)(?:\.|$))"
-"""Prevents the labels "node", "addr" and "ns" from being read as the name of a site."""
 _SITE: Final = rf"(?:\.{_NOT_KEYWORD}(?P<site>[^.]+)(?:\.dc)?)?"  # [.SITE[.dc]]
 _NAMESPACE: Final = r"(?:\.(?P<namespace>[^.]+)\.ns)?"  # [.NAMESPACE.ns]
 _SRV_NAME: Final = r"_(?P<srv>.+)\._(?:tcp|udp|(?P<tag>[^.]*))"  # _NAME._TAG
+
+# The second and the third form of a host name, without the domain.
 _LONG_FORM: Final = re.compile(
     rf"(?:{_SRV_NAME}(?:\.service)?|(?P<name>.+)\.service){_NAMESPACE}{_SITE}"
 )
-"""The second and the third form of a host name, without the domain."""
+
 _PICK_FORM: Final = re.compile(
     rf"(?:{_SRV_NAME}|(?P<name>.+))\.pick(?!\.service(?:\.|$)){_NAMESPACE}{_SITE}"
 )
+# The name of a machine instead of a service, such as "web-1.node".
 _MACHINE: Final = re.compile(rf".+\.(?:node|addr){_SITE}")
-"""The name of a machine instead of a service, such as "web-1.node"."""
 
 
 class Candidate(NamedTuple):

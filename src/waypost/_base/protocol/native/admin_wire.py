@@ -19,77 +19,57 @@ class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     operation: ClusterOperation
-    name: str = ""
-    """The node to add, remove or replace, or to transfer leadership to."""
-    other: str = ""
-    """The replacement node for a ``replace`` operation."""
-    engine: str = ""
-    """The engine to switch to."""
-    settings: dict[str, str] = {}
-    """The settings for the new engine."""
-    anyway: bool = False
-    """Whether to ``upgrade`` even if that cuts off clients."""
+    name: str = ""  # The node to add, remove or replace, or to transfer leadership to.
+    other: str = ""  # For `replace`, the replacement node.
+    engine: str = ""  # The engine to switch to.
+    settings: dict[str, str] = {}  # The settings for the new engine.
+    anyway: bool = False  # Whether to `upgrade` even if that cuts off clients.
 
 
+# The `last_contact_ms` of a member that reaches the responding node, but not the reverse.
 UNREACHABLE: Final = -2
-"""The ``last_contact_ms`` of a member that reaches the responding node, but not the reverse."""
 
 
 class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A cluster node, as seen by the responding node."""
 
     name: str
-    nid: int
-    """The node id, which is generated randomly when the data directory is created."""
+    nid: int  # The node id, which is chosen at random when the data directory is created.
     address: str
-    role: str
-    """The node's role, which is ``leader``, ``follower`` or ``learner``.
-
-    A node that is not responding has the role ``away``.
-    """
+    role: str  # "leader", "follower" or "learner", or "away" for a node that is not responding.
     votes: bool
+    # The index of the last log entry that the node is known to have stored. Only the leader tracks
+    # it for other nodes.
     held: int
-    """The index of the last log entry that the node is known to have stored.
-
-    Only the leader tracks this index for other nodes.
-    """
+    # The time since this member last communicated with the responding node. It is 0 for that node
+    # itself, and -1 if the two have never communicated. It is `UNREACHABLE` if the member can
+    # connect to the responding node, but not the reverse.
     last_contact_ms: int
-    """The number of milliseconds since this member last communicated with the responding node.
-
-    The value is 0 if this member is the responding node, and -1 if the two nodes have never
-    communicated. It is ``UNREACHABLE`` if the member can connect to the responding node, but not
-    the reverse.
-    """
+    # The credential with which the node joined: "secret" or "invite", or "" if the cluster does not
+    # authenticate its nodes.
     admitted_by: str = ""
-    """The credential with which the node joined, either ``secret`` or ``invite``.
-
-    The value is empty if the cluster does not authenticate its nodes.
-    """
 
 
 class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to ``ClusterRequest``, with the members and their replication progress."""
 
-    node: str
-    """The name of the responding node."""
+    node: str  # The name of the responding node.
     cluster: str
     engine: str
     epoch: int
+    # Whether the epoch is released, which a committed entry in it shows. A quorum of its members
+    # then has all entries of the earlier epochs.
     released: bool
-    """Whether the epoch is released, which a committed entry in it shows.
-
-    A quorum of its members then has all entries of the earlier epochs.
-    """
-    leader: str
-    """The name of the leader, or "" if no leader is known."""
-    last: int
-    """The index of the last log entry."""
+    leader: str  # The leader's name, or "" if none is known.
+    last: int  # The index of the last log entry.
     commit: int
     members: list[MemberView]
-    unready_reason: str = ""
-    """A sentence that explains why the responding node rejects writes, or "" if it accepts them."""
+    unready_reason: str = ""  # A sentence on why the responding node rejects writes, or "" if not.
 
 
+# `open` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
+# `obtain` stores a holder's token, and `check-token` tests a token. The grant `deploy` allows only
+# these last two.
 AccessOperation = Literal[
     "list",
     "allow",
@@ -106,13 +86,6 @@ AccessOperation = Literal[
     "obtain",
     "check-token",
 ]
-"""The access control operations.
-
-``open`` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
-
-``obtain`` stores a holder's token, and ``check-token`` tests a token. The grant ``deploy`` allows
-only these two operations.
-"""
 
 
 class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -122,41 +95,26 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     operation: AccessOperation
-    name: str = ""
-    """The identity name. For ``list``, an empty name selects all identities."""
+    name: str = ""  # The identity. For `list`, "" selects all identities.
     grants: Grants = Grants()
-    sha256: bytes = b""
-    """The hash of a new token. The token itself never leaves the client that generated it."""
+    sha256: bytes = b""  # The hash of a new token, which never leaves the client that generated it.
+    # For `allow`, the lifetime of the new token, or 0 for no expiry. For `rotate`, how long the
+    # older tokens remain valid.
     ms: int = 0
-    """A token lifetime in milliseconds.
-
-    For the ``allow`` operation, this is the lifetime of the new token, and 0 means no expiry. For
-    the ``rotate`` operation, this is how long the older tokens remain valid.
-    """
-    replaces: bool = False
-    """Whether the ``allow`` or ``trust`` operation may overwrite an identity or a rule."""
-    anyway: bool = False
-    """Whether to proceed even if the change would cut off clients."""
-    secret: str = ""
-    """The new secret for ``rotate-secret``. If empty, the node generates one."""
+    replaces: bool = False  # Whether `allow` or `trust` may overwrite an identity or a rule.
+    anyway: bool = False  # Whether to proceed even if the change would cut off clients.
+    secret: str = ""  # For `rotate-secret`, the new secret. If it is empty, the node generates one.
+    # For `rotate-secret`, the nodes that must not receive the new secret.
     without: tuple[str, ...] = ()
-    """The nodes that must not receive the new secret during a ``rotate-secret`` operation."""
+    # For `rotate-secret`, the learners (non-voting nodes) that receive the new secret. They must be
+    # listed, because an attacker with the old secret could have joined as a learner.
     learners: tuple[str, ...] = ()
-    """The learners (non-voting nodes) that receive the new secret during ``rotate-secret``.
-
-    Learners must be listed explicitly, because an attacker with the old secret could have joined as
-    a learner.
-    """
+    # Whether `secure` may send the cluster secret in plaintext to nodes that do not have it yet.
     sends_secret: bool = True
-    """Whether the ``secure`` operation may send the cluster secret in plaintext to nodes that do
-    not have it yet.
-    """
-    rule: TrustRule | None = None
-    """The rule that the ``trust`` operation adds."""
+    rule: TrustRule | None = None  # The rule that `trust` adds.
+    # The grants that the identity must still have for `allow` to change it, or None.
     previous: Grants | None = None
-    """The grants that the identity must still have for ``allow`` to change it, or None."""
-    holder: str = ""
-    """The holder for an admin's ``obtain``. Any other identity is its own holder."""
+    holder: str = ""  # The holder for an admin's `obtain`. Any other identity is its own holder.
 
     __repr__ = repr_without("secret")
 
@@ -167,14 +125,10 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     grants: Grants
     tokens: int
-    ends_in_ms: int
-    """The time until the identity's last token expires, 0 without a token, or -1 for never."""
-    instances: int
-    """The number of instances that the identity owns."""
-    is_expired: bool = False
-    """Whether the identity lacks a token because its last one has recently expired."""
-    holders: tuple[str, ...] = ()
-    """The machines that hold one of the tokens."""
+    ends_in_ms: int  # Until its last token expires. It is 0 without a token, and -1 for never.
+    instances: int  # How many the identity owns.
+    is_expired: bool = False  # It lacks a token, because its last one has recently expired.
+    holders: tuple[str, ...] = ()  # The machines that hold one of the tokens.
 
 
 class Ended(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -191,27 +145,20 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     is_enforced: bool
     identities: list[IdentityView]
+    # For `allow`, 1 if the identity was created or changed. For `revoke`, the number of removed
+    # instances. For `check-token`, 1 if the token belongs to the identity and has no deadline.
     outcome: int = 0
-    """The result of the operation.
-
-    The ``allow`` operation returns 1 if the identity was created or changed. The ``revoke``
-    operation returns the number of removed instances. The ``check-token`` operation returns 1 if
-    the token belongs to the identity and has no deadline.
-    """
-    fingerprint: str = ""
-    """The registry fingerprint for connection strings, or "" if the cluster has no secret."""
+    fingerprint: str = ""  # The registry's, for connection strings, or "" without a cluster secret.
     mode: AuthMode = "open"
-    sent_to: list[str] = []
-    """The nodes that received the cluster secret as a result of this request."""
-    addresses: tuple[str, ...] = ()
-    """The addresses at which other machines can reach the nodes."""
-    rules: list[TrustRule] = []
-    """The trust rules, oldest first."""
+    sent_to: list[str] = []  # The nodes to which this request has sent the cluster secret.
+    addresses: tuple[str, ...] = ()  # The addresses at which other machines can reach the nodes.
+    rules: list[TrustRule] = []  # The trust rules, oldest first.
+
+    # For `trust`, the reason why the node cannot load the issuer's keys, or "" if it can.
     keys_failure: str = ""
-    """For ``trust``, the reason why the node cannot load the issuer's keys, or "" if it can."""
+
     ended: Ended = Ended()
-    warning: str = ""
-    """What the admin must still do after ``allow`` or ``rotate``, or ""."""
+    warning: str = ""  # What the admin must still do after `allow` or `rotate`, or "".
 
 
 decode_cluster_request = msgspec.msgpack.Decoder(ClusterRequest).decode

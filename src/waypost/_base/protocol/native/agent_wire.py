@@ -19,38 +19,24 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     name: NodeName
-    address: str
-    """The host at which other machines reach the agent's machine."""
-    is_first: bool = True
-    """True until a report on this connection has succeeded."""
+    address: str  # The host at which other machines reach the agent's machine.
+    is_first: bool = True  # True until a report on this connection has succeeded.
+    # True if a probe has failed, and the agent has not sent that result yet. The node then does not
+    # revive an expired session, because the instance would look healthy.
     has_unsent_failures: bool = False
-    """True if a probe has failed, and the agent has not sent that result yet.
-
-    The node then does not revive an expired session, because the instance would look healthy.
-    """
+    # True if the agent has long been unable to list its checks or to send their results.
+    # `failed_checks` then says which checks the node should fail.
     has_lost_checks: bool = False
-    """True if the agent has long been unable to list its checks or to send their results.
-
-    ``failed_checks`` then says which checks the node should fail.
-    """
-    key: bytes = b""
-    """The secret that the agent stores, from which its id is derived."""
-    run: str = ""
-    """A random value that differs for each process of the agent."""
-    accepted_by: str = ""
-    """The id of the latest cluster that has accepted a report from this process."""
+    key: bytes = b""  # The secret that the agent stores, from which its id is derived.
+    run: str = ""  # A random value that differs for each process of the agent.
+    accepted_by: str = ""  # The id of the latest cluster that accepted a report from this process.
+    # True to remove the machine instead of renewing its session. If `run` is also empty, the
+    # machine is removed even if another agent holds its session.
     is_leaving: bool = False
-    """True to remove the machine instead of renewing its session.
-
-    If ``run`` is also empty, the machine is removed even if another agent holds its session.
-    """
+    # With `has_lost_checks`, the `check_hash` of each check that the node should fail, or None for
+    # all of the agent's checks.
     failed_checks: list[bytes] | None = None
-    """With ``has_lost_checks``, the ``check_hash`` of each check that the node should fail.
-
-    None means that all of the agent's checks should fail.
-    """
-    is_stopping: bool = False
-    """True if the agent is stopping cleanly. The expiry of its session is then not an error."""
+    is_stopping: bool = False  # The agent stops cleanly, so the expiry of its session is no error.
 
 
 class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -65,8 +51,7 @@ class AgentAccount(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: NodeName
     token_hash: bytes
-    jwt: str = ""
-    """The JWT of a login, whose identity is requested instead."""
+    jwt: str = ""  # The JWT of a login, whose identity is requested instead.
 
     __repr__ = repr_without("jwt")
 
@@ -79,27 +64,20 @@ class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     instances: list[InstanceId]
-    ttls_ms: dict[str, int]
-    """The TTL of every check by id, which is 0 for the other kinds of check."""
+    ttls_ms: dict[str, int]  # For every check, by id. It is 0 for the other kinds of check.
+    # The checks that the agent must run, by the account of their owner.
     probed: dict[str, list[CheckState]]
-    """The checks that the agent must run, by the account of their owner."""
-    session: str = ""
-    """The value of ``AgentState.session`` at the end of the listing."""
+    session: str = ""  # The value of `AgentState.session` at the end of the listing.
 
 
 class AgentState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to ``AgentReport``."""
 
-    session: str
-    """An id that changes if the registry may have lost the agent's registrations."""
-    version: bytes
-    """A value that changes whenever the machine's ``AgentEntries`` may have changed."""
-    changes: bytes
-    """The summary of the node's changes (see ``change_counters``)."""
-    namespace: str = ""
-    """The default namespace of the agent's identity."""
-    apis: tuple[str, ...] = ()
-    """The APIs that ``--with`` has enabled on the node."""
+    session: str  # An id that changes if the registry may have lost the agent's registrations.
+    version: bytes  # A value that changes whenever the machine's `AgentEntries` may have changed.
+    changes: bytes  # The summary of the node's changes (see `change_counters`).
+    namespace: str = ""  # The default namespace of the agent's identity.
+    apis: tuple[str, ...] = ()  # The APIs that `--with` has enabled on the node.
 
 
 class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -108,12 +86,9 @@ class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: NodeName
     query: bytes
     over_tcp: bool
-    digest: bytes = b""
-    """The digest of the answer that the agent has cached, so that it need not be sent again."""
-    may_forward: bool = True
-    """False if the node must not wait for an upstream server."""
-    namespace: str = ""
-    """The agent's namespace, or "" for that of its identity."""
+    digest: bytes = b""  # Of the answer that the agent has cached, which need not be sent again.
+    may_forward: bool = True  # False if the node must not wait for an upstream server.
+    namespace: str = ""  # The agent's namespace, or "" for that of its identity.
 
 
 class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -121,17 +96,14 @@ class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     reply: bytes
     revision: Revision = 0
-    digest: bytes = b""
-    """The digest of the complete answer, or b"" if the reply is an error or was forwarded."""
+    digest: bytes = b""  # Of the complete answer, or b"" if the reply is an error or was forwarded.
+    # The complete answer, for the agent's cache. It is b"" if the agent already has it, or if no
+    # CNAME target could be resolved.
     copy: bytes = b""
-    """The complete answer, for the agent's cache.
-
-    It is b"" if the agent already has it, or if no CNAME target could be resolved.
-    """
+    # With `copy` or `needs_upstream`, the identity that has registered the service, or "".
     owner: str = ""
-    """With ``copy`` or ``needs_upstream``, the identity that has registered the service, or ""."""
+    # True if there is no reply, because the query must be repeated with `may_forward`.
     needs_upstream: bool = False
-    """True if there is no reply, because the query must be repeated with ``may_forward``."""
 
 
 class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -140,15 +112,11 @@ class AgentTunnel(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: NodeName
     address: str
     token: str
-    api: str
-    """The name of the extension that takes over the connection."""
-    namespace: str = ""
-    """The agent's namespace, or "" for that of its identity."""
+    api: str  # The name of the extension that takes over the connection.
+    namespace: str = ""  # The agent's namespace, or "" for that of its identity.
+    # The hash of the token that the agent adds to requests without one. For requests with this
+    # token, `namespace` takes precedence over the token's own namespace.
     default_hash: bytes = b""
-    """The hash of the token that the agent adds to requests without one.
-
-    For requests with this token, ``namespace`` takes precedence over the token's own namespace.
-    """
 
     __repr__ = repr_without("token")
 

@@ -21,13 +21,13 @@ from waypost._base.protocol.native.configuration import validate_source
 from waypost.errors import Invalid, shortened
 from waypost.model import validate_service
 
+# The largest number in a record. As Unix milliseconds, it is still a date with four digits.
 _NUMBER_MAX: Final = 10**14
-"""The largest number in a record. As Unix milliseconds, it is still a date with four digits."""
-_QUOTED_CHARS: Final = 80
-"""The length of a text in an error, which fits one line."""
+_QUOTED_CHARS: Final = 80  # The length of a text in an error, which fits one line.
 
+# Decodes the source whose record is read, or the command that writes a record.
 decode_application_request: Final = msgspec.msgpack.Decoder(str | PutApplication).decode
-"""Decode the source whose record is read, or the command that writes a record."""
+
 decode_application_state: Final = msgspec.msgpack.Decoder(ApplicationState).decode
 
 

@@ -30,20 +30,17 @@ from waypost._base.protocol.versioned import since
 from waypost._base.protocol.versions import V1, V2
 from waypost.model import ServiceName
 
-RECORD_BYTES_MAX: Final = 512 << 10
-"""The maximum size of a record, which fits 30 programs on 50 machines with their histories."""
-APPLICATIONS_MAX: Final = 256
-"""The maximum number of records, which together stay below 128 MiB."""
+RECORD_BYTES_MAX: Final = 512 << 10  # Fits 30 programs on 50 machines with their histories.
+APPLICATIONS_MAX: Final = 256  # Their records together stay below 128 MiB.
+# The replicas of one program on one machine. Each needs 30 MB, so more suggest a mistake.
 MACHINE_REPLICAS_MAX: Final = 50
-"""The maximum replicas of a program on one machine. Each needs 30 MB, so more suggest a mistake."""
+# How often a deploy writes its record while it waits, which shows that it is still running.
 WRITE_INTERVAL_S: Final = 30.0
-"""How often a deploy writes its record while it waits, which shows that it is still running."""
-VERSION_DIGITS: Final = 6
-"""The hexadecimal digits that end a version. They are a hash of the program's definition."""
+VERSION_DIGITS: Final = 6  # A version ends with this many hex digits of the definition's hash.
 _DEPLOYED_VERSION: Final = re.compile(rf".+-[0-9a-f]{{{VERSION_DIGITS}}}")
 
+# The id of a machine or a record, where it comes from a machine that may be compromised.
 Id = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,32}$")]
-"""The id of a machine or a record, where it comes from a machine that may be compromised."""
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,44 +49,35 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     version: str
     folder: str
     replicas: int
-    build: str
-    """The build of Waypost that the program's units run."""
-    deploy: int
-    """The number of the latest deploy that has confirmed this version for the machine."""
+    build: str  # The build of Waypost that the program's units run.
+    deploy: int  # The number of the latest deploy that has confirmed this version for the machine.
+    # The identity that obtained the program's token for the machine, or "" if an admin did.
     holder: str = ""
-    """The identity that obtained the program's token for the machine, or "" if an admin did."""
+    # The machine's id, by which a deploy recognizes it under another name, or "" if unknown.
     machine_id: Annotated[str, since(V2)] = ""
-    """The machine's id, by which a deploy recognizes it under another name, or "" if unknown."""
+    # The machine's earlier names, which its running replicas and its tokens may still have.
     former_names: Annotated[tuple[str, ...], since(V2)] = ()
-    """The machine's earlier names, which its running replicas and its tokens may still have."""
 
 
 class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     """A program on all its machines."""
 
-    service: ServiceName
-    """The name under which the program is declared."""
+    service: ServiceName  # The name under which the program is declared.
     kind: Literal["service", "worker", "job"]
     is_scheduled: bool = False
-    machines: dict[str, Placement] = {}
-    """The machines on which the program should run."""
+    machines: dict[str, Placement] = {}  # The machines on which the program should run.
+    # The machines that may still have the program's units, but must not run them.
     retired: dict[str, Placement] = {}
-    """The machines that may still have the program's units, but must not run them."""
+    # The number of the latest deploy that has given the program a new version or moved it.
     deploy: int = 0
-    """The number of the latest deploy that has given the program a new version or moved it."""
-    data: tuple[str, ...] = ()
-    """The machines that have the program's data."""
-    history: tuple[str, ...] = ()
-    """The latest versions of the program that were accepted."""
+    data: tuple[str, ...] = ()  # The machines that have the program's data.
+    history: tuple[str, ...] = ()  # The latest versions of the program that were accepted.
+    # How often a deploy has restarted the program because the files in its folder had changed. To
+    # *relocate* a program is to start it again from the current release folder, on the same
+    # machines. That needs a new version name. If the program sets its own version, this count goes
+    # into the hash that ends the name. Other programs use `RecordedRelease.revision` there.
     relocations: int = 0
-    """How often a deploy has restarted the program because the files in its folder had changed.
-
-    To *relocate* a program is to start it again from the current release folder, on the same
-    machines. That needs a new version name. If the program sets its own version, this count goes
-    into the hash that ends the name. Other programs use ``RecordedRelease.revision`` there.
-    """
-    volumes: dict[str, tuple[str, ...]] = {}
-    """The paths of the program's volumes, by machine."""
+    volumes: dict[str, tuple[str, ...]] = {}  # The paths of the program's volumes, by machine.
 
     @property
     def is_paused(self) -> bool:
@@ -109,53 +97,48 @@ class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
     """A release folder that a deploy has tried to run, with or without success."""
 
     folder: str
-    is_accepted: bool = False
-    """Whether a deploy of the folder has succeeded."""
+    is_accepted: bool = False  # Whether a deploy of the folder has succeeded.
+    # The edition of the folder's contents. It grows when a deploy finds the files changed.
     revision: int = 0
-    """The edition of the folder's contents. It grows when a deploy finds the files changed."""
+    # The folder that was current when `--from` deployed this one, apart from rollbacks.
     previous: Annotated[str, since(V2)] = ""
-    """The folder that was current when ``--from`` deployed this one, apart from rollbacks."""
 
 
 class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that a deploy must know about the earlier ones."""
 
     source: str
+    # The number of the latest deploy that has begun. The numbers increase, with gaps.
     deploy: int = 0
-    """The number of the latest deploy that has begun. The numbers increase, with gaps."""
+    # How often that deploy has written the record, which lets the registry order its writes.
     serial: int = 0
-    """How often that deploy has written the record, which lets the registry order its writes."""
+    # Whether that deploy was still running. An interrupted deploy leaves it set.
     is_deploying: bool = False
-    """Whether that deploy was still running. An interrupted deploy leaves it set."""
+    # The longest time that a program may take to stop. A deploy cannot write the record while it
+    # stops old programs, so it may be silent that long.
     stop_ms: int = 0
-    """The longest time that a program may take to stop.
-
-    A deploy cannot write the record while it stops old programs, so it may be silent that long.
-    """
-    completed: int = 0
-    """The number of the latest deploy that has succeeded."""
-    current: str = ""
-    """The folder of that deploy, or "" if it has removed the application."""
+    completed: int = 0  # The number of the latest deploy that has succeeded.
+    current: str = ""  # The folder of that deploy, or "" if it has removed the application.
+    # The folders of the deploys since then that have replaced some programs, but not all.
     unfinished: tuple[str, ...] = ()
-    """The folders of the deploys since then that have replaced some programs, but not all."""
-    releases: tuple[RecordedRelease, ...] = ()
-    """The latest folders. The accepted ones are in the order of their first acceptance."""
-    programs: dict[str, RecordedProgram] = {}
-    successes: dict[str, dict[str, tuple[str, ...]]] = {}
-    """The machines on which each one-time job has succeeded, as ``successes[job][key]``.
 
-    A job runs once for each key. The key is a text such as "version 3" if the job sets a version,
-    and otherwise the release folder. Example: ``{"migrate": {"version 3": ("m1",)}}``.
-    The deploy's ``job_rounds`` describes what a rollback or a removal adds.
-    """
+    # The latest folders. The accepted ones are in the order of their first acceptance.
+    releases: tuple[RecordedRelease, ...] = ()
+
+    programs: dict[str, RecordedProgram] = {}
+    # The machines on which each one-time job has succeeded, as `successes[job][key]`. A job runs
+    # once for each key. The key is a text such as "version 3" if the job sets a version, and
+    # otherwise the release folder. Example: `{"migrate": {"version 3": ("m1",)}}`. The deploy's
+    # `job_rounds` describes what a rollback or a removal adds.
+    successes: dict[str, dict[str, tuple[str, ...]]] = {}
+    # The latest versions of each service whose rejection a deploy has seen.
     rejections: dict[str, tuple[str, ...]] = {}
-    """The latest versions of each service whose rejection a deploy has seen."""
+    # A random text that tells this record from another cluster's record of the same source.
     id: Annotated[str, since(V2)] = ""
-    """A random text that tells this record from another cluster's record of the same source."""
+    # The last part of the Git origin of the project that `--from` has deployed, or "".
     origin: Annotated[str, since(V2)] = ""
-    """The last part of the Git origin of the project that ``--from`` has deployed, or ""."""
+    # A keyed hash of the `--env-file` that is in force, or "" if none is.
     variables: Annotated[str, since(V2)] = ""
-    """A keyed hash of the ``--env-file`` that is in force, or "" if none is."""
 
     @property
     def is_removed(self) -> bool:
@@ -166,28 +149,24 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
 class Departure(msgspec.Struct, frozen=True, kw_only=True):
     """A program that was removed from a machine, or whose machine a deploy has left out."""
 
-    program: str
-    """The name of the program's identity."""
+    program: str  # The name of the program's identity.
     service: ServiceName
     machine: str
-    holder: str
-    """The ``holder`` of the placement that has ended."""
+    holder: str  # The `holder` of the placement that has ended.
+    # Whether the machine is not in the deploy, in which case its certificates end too.
     is_left_out: Annotated[bool, since(V2)] = False
-    """Whether the machine is not in the deploy, in which case its certificates end too."""
 
 
 class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
     """A record, and the registry's view of its programs."""
 
     record: ApplicationRecord | None
+    # The record's programs that still renew their leases, on each machine that has any.
     alive: dict[str, tuple[str, ...]] = {}
-    """The record's programs that still renew their leases, on each machine that has any."""
-    cluster_version: int = V1
-    """The cluster version, which limits the fields of the next record."""
+    cluster_version: int = V1  # The cluster version, which limits the fields of the next record.
+    # The address of a live instance of each service, as `hosts[machine][program]`.
     hosts: dict[str, dict[str, str]] = {}
-    """The address of a live instance of each service, as ``hosts[machine][program]``."""
-    is_full: bool = False
-    """Whether the registry has no record of the application, and no room for one."""
+    is_full: bool = False  # The registry has no record of the application, and no room for one.
 
 
 class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,22 +177,18 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     version: str
     deploy: int
-    machine_id: Id = ""
-    """The id that the machine had then, or "" if it is unknown."""
-    record_id: Id = ""
-    """The ``id`` of the deploy's record, or "" if that had none."""
+    machine_id: Id = ""  # The id that the machine had then, or "" if it is unknown.
+    record_id: Id = ""  # The `id` of the deploy's record, or "" if that had none.
 
 
+# The reason why a program must stop on its machine:
+# - "replaced": The record has another version of the program on this machine, or has another
+#   machine under its name.
+# - "left out": The record no longer has the program on this machine, and a later deploy has
+#   succeeded.
+# - "moved": Like "left out", but the later deploy is still running or has failed. It got far
+#   enough to change the program's version or its machines.
 Supersession = Literal["replaced", "moved", "left out"]
-"""The reason why a program must stop on its machine.
-
-- ``replaced``: the record has another version of the program on this machine, or has another
-  machine under its name.
-- ``left out``: the record no longer has the program on this machine, and a later deploy has
-  succeeded.
-- ``moved``: like ``left out``, but the later deploy is still running or has failed. It got far
-  enough to change the program's version or its machines.
-"""
 
 
 def supersession_of(record: ApplicationRecord, own: Confirmation) -> Supersession | None:

@@ -101,16 +101,12 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     weight: float | None = None
     enabled: bool | None = None
-    meta: dict[str, str] = {}
-    """The pairs that are added to the provider's metadata."""
-    why: str = ""
-    """The reason why ``enabled`` is False. It is set and reset together with ``enabled``."""
-    is_down: bool = False
-    """Whether Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE."""
+    meta: dict[str, str] = {}  # The pairs that are added to the provider's metadata.
+    why: str = ""  # The reason why `enabled` is False. It is set and reset together with `enabled`.
+    is_down: bool = False  # Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE.
+    # Whether the values are kept longer after the instance is gone, to survive a reboot.
     is_lasting: bool = False
-    """Whether the values are kept longer after the instance is gone, to survive a reboot."""
-    is_inherited: bool = False
-    """Whether the drain comes from ``DrainHost``. Only the catalog sets this field."""
+    is_inherited: bool = False  # The drain comes from `DrainHost`. Only the catalog sets this.
 
 
 OverrideField = Literal["weight", "enabled", "meta"]
@@ -173,17 +169,15 @@ class RecordRun(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
     With a session, the process runs for as long as that session exists. Without one, it has ended.
     """
 
-    service: ServiceName
-    """The name of the worker or the job."""
+    service: ServiceName  # The name of the worker or the job.
     id: InstanceId
     host: str
     version: str = ""
     session: SessionId = ""
     exit_code: int | None = None
-    failure: str = ""
-    """How the process has failed, such as "exited with code 3", or "" if it has not."""
+    failure: str = ""  # How the process failed, such as "exited with code 3", or "" if it did not.
+    # The time until the next run is due, if the process runs and is a job with a schedule.
     due_in_ms: int | None = None
-    """The time until the next run is due, if the process runs and is a job with a schedule."""
 
 
 # Sessions
@@ -392,12 +386,9 @@ class FireEvent(msgspec.Struct, frozen=True, array_like=True, tag=39, gc=False):
     tag: str = ""
 
 
+# The commands for keys, lock sessions and events. They are sent without a client id and sequence
+# number (`Origin`), so the registry does not detect duplicates.
 KeyCommand = PutKey | DropKey | OpenLockSession | CloseLockSession | FireEvent
-"""The commands for keys, lock sessions and events.
-
-These commands are sent without a client id and sequence number (``Origin``), so the registry does
-not detect duplicates.
-"""
 
 
 # Health checks, and the machines that they run on
@@ -439,12 +430,11 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     check_id: str
     status: CheckStatus
     output: str = ""
-    is_silent: bool = False
-    """Whether the check is critical only because nothing has arrived from its target."""
+    is_silent: bool = False  # The check is critical only because nothing came from its target.
+    # Whether the check has passed before, and is critical only because its probes time out.
     has_timed_out: bool = False
-    """Whether the check has passed before, and is critical only because its probes time out."""
+    # Whether the target itself gave the result. A critical one sets `CheckState.has_failed`.
     is_answered: bool = False
-    """Whether the target itself gave the result. A critical one sets ``CheckState.has_failed``."""
 
 
 class PutNode(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=False):
@@ -469,10 +459,8 @@ class RemoveMachine(msgspec.Struct, frozen=True, array_like=True, tag=70, gc=Fal
     """
 
     node: NodeName
-    revision: int = -1
-    """The revision that the agent's session must still have, or -1 for no condition."""
-    host: str = ""
-    """If set, only the instances at this host are deregistered, and the node stays."""
+    revision: int = -1  # The one that the agent's session must still have, or -1 for no condition.
+    host: str = ""  # If set, only the instances at this host are deregistered, and the node stays.
 
 
 class ReapCheck(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
@@ -512,20 +500,17 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
 
     name: str
     grants: Grants
+    # The hash of the identity's new token. It is empty if the identity has no token (such as
+    # `anyone`), or should keep its existing tokens.
     sha256: bytes
-    """The SHA-256 hash of the identity's new token.
 
-    The value is empty if the identity has no token (such as ``anyone``), or if the identity should
-    keep its existing tokens.
-    """
+    # The lifetime of the new or latest token. With 0, a new token never expires, and the existing
+    # tokens keep their expiry.
     lifetime_ms: int = 0
-    """The lifetime of the new or latest token in milliseconds.
 
-    If it is 0, a new token never expires, and the existing tokens keep their expiry.
-    """
     replaces: bool = False
+    # If set, the command is rejected unless an existing identity still has these grants.
     previous: Grants | None = None
-    """If set, the command is rejected unless an existing identity still has these grants."""
 
 
 class AddCredential(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
@@ -562,12 +547,9 @@ class RevokeIdentity(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fa
     """
 
     name: str
+    # True if the nodes have a cluster secret. Operators can use it for admin access, so revoking
+    # the last admin identity does not lock them out.
     has_operators: bool = False
-    """True if the nodes have a cluster secret.
-
-    Operators can use the secret for admin access. In that case, revoking the last admin identity
-    does not lock them out.
-    """
 
 
 class ExpireCredentials(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
@@ -581,8 +563,7 @@ class LogOut(msgspec.Struct, frozen=True, array_like=True, tag=56, gc=False):
     """End a console session of the identity ``name`` before it expires. The command returns 0."""
 
     name: str
-    ends_ms: int
-    """The Unix time at which the session expires."""
+    ends_ms: int  # The Unix time at which the session expires.
     nonce: int
 
 
@@ -609,21 +590,17 @@ class PurgeRevoked(msgspec.Struct, frozen=True, array_like=True, tag=68, gc=Fals
 class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
     """Store the token of a workload whose JWT a node has verified. The command returns 0."""
 
-    name: str
-    """The workload's identity, such as "orders@ci"."""
-    subject: str
-    """The claim ``sub`` of the JWT."""
-    rule: TrustRule
-    """The rule that accepted the JWT. The command is rejected if the rule has changed since."""
+    name: str  # The workload's identity, such as "orders@ci".
+    subject: str  # The claim `sub` of the JWT.
+    rule: TrustRule  # The rule that accepted the JWT. If it has changed, the command is rejected.
     grants: Grants
     sha256: bytes
     until_ms: int
     address: str
     claims: Claims = {}
-    is_shared: bool = True
-    """Whether other processes of the workload may receive the same token."""
+    is_shared: bool = True  # Whether other processes of the workload may receive the same token.
+    # New entries for `TrustRule.precedents`, which keep older rules from taking such logins.
     precedents: tuple[str, ...] = ()
-    """New entries for ``TrustRule.precedents``, which keep older rules from taking such logins."""
 
 
 class EndLogin(msgspec.Struct, frozen=True, array_like=True, tag=60, gc=False):
@@ -637,17 +614,12 @@ class SetAccess(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """Enable or disable permission checks for clients. The command returns 0."""
 
     is_enforced: bool
+    # True for the initial setup of authentication on a new registry. Such a command is ignored if
+    # any identity has ever been created.
     is_first: bool = False
-    """True if this command is the initial setup of authentication on a new registry.
-
-    An initial setup command is ignored if any identity has ever been created.
-    """
+    # True if the nodes have a cluster secret. Operators can use it for admin access, so permissions
+    # can be enforced even if no admin identity exists.
     has_operators: bool = False
-    """True if the nodes have a cluster secret.
-
-    Operators can use the secret for admin access. In that case, permissions can be enforced even if
-    no admin identity exists.
-    """
 
 
 # The cluster's secret, members and version
@@ -676,13 +648,10 @@ class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=Fals
     to the cluster, and all pending invites are canceled.
     """
 
-    fingerprint: str
-    """The fingerprint of the new secret."""
-    previous: str
-    """The fingerprint of the secret that is replaced."""
+    fingerprint: str  # Of the new secret.
+    previous: str  # The fingerprint of the secret that is replaced.
     node_keys: tuple[bytes, ...]
-    epoch: int
-    """The log epoch that is recorded for the nodes that lose access, as in ``DismissNode``."""
+    epoch: int  # The log epoch to record for the nodes that lose access, as in `DismissNode`.
 
 
 class FinishRotation(msgspec.Struct, frozen=True, array_like=True, tag=25, gc=False):
@@ -709,8 +678,7 @@ class AdmitNode(msgspec.Struct, frozen=True, array_like=True, tag=27, gc=False):
 
     node_key: bytes
     name: str
-    nid: int = 0
-    """The node id, or 0 if the node has not generated it yet."""
+    nid: int = 0  # The node id, or 0 if the node has not generated it yet.
     invite: bytes = b""
 
 
@@ -759,16 +727,11 @@ class ActFor(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
 
     name: str
     generation: int
-    protocol: str = ""
-    """The protocol over which the write arrived."""
-    address: str = ""
-    """The host that sent the write."""
+    protocol: str = ""  # The protocol over which the write arrived.
+    address: str = ""  # The host that sent the write.
+    # The quota of the node that received the write. It is stored in the log entry, so that all
+    # nodes enforce the same limits when they apply the write.
     quota: Quota | None = None
-    """The quota configured on the node that received the write.
-
-    The quota is stored in the log entry so that all nodes enforce the same limits when they apply
-    the write.
-    """
 
 
 IdentityCommand = (
@@ -798,17 +761,14 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     ``trust``. The names of these fields are the values of ``EntryKind``.
     """
 
-    source: str
-    """The name of the configuration. Each stored entry records the source that it belongs to."""
+    source: str  # The configuration's name. Each stored entry records the source it belongs to.
     services: dict[ServiceName, DeclaredService] = {}
-    prunes: bool = False
-    """Whether to delete the source's earlier entries that the command omits."""
+    prunes: bool = False  # Whether to delete the source's earlier entries that the command omits.
     identities: dict[str, Grants] = {}
     trust: dict[str, TrustRule] = {}
+    # The default namespace that the client has added to the names. It limits the pruning.
     namespace: str = ""
-    """The default namespace that the client has added to the names. It limits the pruning."""
-    takes_over: bool = False
-    """Whether to adopt existing entries that belong to another source, or to no source."""
+    takes_over: bool = False  # Adopt existing entries that belong to another source, or to none.
     workers: dict[ServiceName, DeclaredWorker] = {}
     jobs: dict[ServiceName, DeclaredJob] = {}
 
@@ -841,16 +801,16 @@ class PutApplication(msgspec.Struct, frozen=True, array_like=True, tag=75, gc=Fa
     """
 
     record: ApplicationRecord
-    after: int
-    """The number of the latest deploy that the writer knew when it began."""
+    after: int  # The number of the latest deploy that the writer knew when it began.
+    # The programs whose tokens and instances on a machine end with this write.
     departures: tuple[Departure, ...] = ()
-    """The programs whose tokens and instances on a machine end with this write."""
 
 
 # Groups of commands
 
+# The commands with a `service` field that any client may send through `ClientCore.write`.
 ServiceCommand = Deregister | SetHealth | Override | SetRouting
-"""The commands with a ``service`` field that any client may send through ``ClientCore.write``."""
+
 Command = (
     Register
     | ServiceCommand
@@ -877,8 +837,10 @@ Command = (
     | RecordRun
     | ActFor
 )
+# The commands that a client may send. All other commands are created by nodes.
 ClientCommand = Register | RegisterChecked | ServiceCommand | DrainHost | CheckCommand | RecordRun
-"""The commands that a client may send. All other commands are created by nodes."""
+
+# The commands that nodes write without an identity, even while authentication is enforced.
 InternalCommand = (
     Suspect
     | Expire
@@ -893,16 +855,13 @@ InternalCommand = (
     | MarkRestored
     | SetRouting
 )
-"""The commands that nodes write without an identity, even while authentication is enforced."""
 
 
 # The outcome and the origin of a write
 
+# The error code for a write whose identity was changed or revoked before the write was applied.
+# Clients never see it, because the node then checks the client's permissions again.
 IDENTITY_CHANGED: Final = "identity-changed"
-"""The error code for a write whose identity was changed or revoked before the write was applied.
-
-Clients never see this code, because the node handles it by checking the client's permissions again.
-"""
 
 
 class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -912,11 +871,8 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str
 
 
+# The result that a command's docstring describes, or `Refused` if the command was rejected.
 Outcome = int | Refused | bytes
-"""The result of a command, or a ``Refused`` value if the command was rejected.
-
-The docstring of each command describes its result.
-"""
 
 
 class Origin(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -937,34 +893,25 @@ class LogBatch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of one log entry."""
 
     stamp_ms: int
-    parts: Sequence[list[Command]]
-    """The commands of each write."""
+    parts: Sequence[list[Command]]  # The commands of each write.
+    # The client id and sequence number of each write in `parts`. Empty if no write has a client id.
     origins: Sequence[Origin | None] = ()
-    """The client id and sequence number of each write in ``parts``.
-
-    The sequence is empty if no write in the batch has a client id.
-    """
+    # The leader's wall-clock time in Unix milliseconds, or 0 if it is unknown. Users see this time
+    # instead of `stamp_ms`, because cluster time ignores corrections of the wall clock.
     wall_ms: int = 0
-    """The leader's wall-clock time in Unix milliseconds, or 0 if it is unknown.
-
-    Timestamps that are shown to users come from this field. ``stamp_ms`` is unsuitable for display,
-    because cluster time ignores corrections of the wall clock.
-    """
+    # The protocol over which each write in `parts` arrived. Empty if the registry generated all of
+    # the writes itself.
     protocols: Sequence[str] = ()
-    """The protocol over which each write in ``parts`` arrived.
-
-    The sequence is empty if the registry generated all of the writes itself.
-    """
 
 
+# The commands that can cost more than 1. See `cost_of`.
 _COSTLY_COMMANDS: Final = frozenset((RegisterChecked, Apply, PutCheck, Override))
-"""The commands that can cost more than 1. See ``cost_of``."""
-_SEARCH_COST: Final = 256
-"""The cost of an ``Override`` for an id that Waypost has generated.
 
-Such an id can have variants with a suffix (see ``secondary_id``), which get the override too.
-Finding them takes a search of the whole service.
-"""
+# The cost of an `Override` for an id that Waypost has generated. Such an id can have variants with
+# a suffix (see `secondary_id`), which get the override too. Finding them takes a search of the
+# whole service.
+_SEARCH_COST: Final = 256
+
 _batch_decoder = msgspec.msgpack.Decoder(LogBatch)
 _part_decoder = msgspec.msgpack.Decoder(list[Command])
 _encoder = msgspec.msgpack.Encoder()

@@ -35,35 +35,33 @@ from waypost.model._limits import (
 )
 
 VARIABLE_PATTERN: Final = "^[A-Za-z_][A-Za-z0-9_]{0,127}$"
-_RANDOM_SEGMENT: Final = re.compile(r"(?=[\w-]*\d)[\w-]{32}|(?=[^\W_]*[\dA-Z])[^\W_]{20}")
-"""A part of a path that looks generated, like the keys of Slack, Discord and Teams, or a UUID.
 
-It has 32 word characters or hyphens in a run that includes a digit, or 20 letters or digits in a
-run that includes a digit or an uppercase letter.
-"""
+# A part of a path that looks generated, like the keys of Slack, Discord and Teams, or a UUID. It
+# has 32 word characters or hyphens in a run that includes a digit, or 20 letters or digits in a run
+# that includes a digit or an uppercase letter.
+_RANDOM_SEGMENT: Final = re.compile(r"(?=[\w-]*\d)[\w-]{32}|(?=[^\W_]*[\dA-Z])[^\W_]{20}")
 
 
 class ConfigurationRequest(msgspec.Struct, frozen=True, array_like=True):
     """A request to compare, apply or export a configuration."""
 
     action: Literal["diff", "apply", "export"]
-    configuration: Apply
-    """The wanted entries. An export uses only ``namespace``, which selects the entries."""
-    anyway: bool = False
-    """Whether to proceed even if the changes would cut off clients."""
+    configuration: Apply  # The wanted entries. An export uses only `namespace`, to select entries.
+    anyway: bool = False  # Proceed even if the changes would cut off clients.
 
 
 class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
     """The differences between a configuration and the registry, or the entries of an export."""
 
     changes: list[EntryChange]
+
+    # The entries in `changes` as they were stored before the request, without secret URLs.
     stored: Apply
-    """The entries in ``changes`` as they were stored before the request, without secret URLs."""
+
     warnings: list[str] = []
+    # For `diff`, the error that lists the clients that the changes would cut off, or "".
     refusal: str = ""
-    """For ``diff``, the error that lists the clients that the changes would cut off, or ""."""
-    enforced: list[str] = []
-    """For ``apply``, the services whose enforcement of mutual TLS it has switched on."""
+    enforced: list[str] = []  # For `apply`, the services for which it began to enforce mutual TLS.
 
 
 def validate_source(source: object) -> str:

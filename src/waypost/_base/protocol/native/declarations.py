@@ -11,20 +11,20 @@ from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._base.protocol.calls.call_settings import CallSettings
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
-WEBHOOKS: Final = ("check_url", "notify_url")
-"""The fields of a rollout plan that hold a URL."""
+WEBHOOKS: Final = ("check_url", "notify_url")  # The fields of a rollout plan that hold a URL.
 
+# A table of the configuration file.
 EntryKind = Literal["services", "workers", "jobs", "identities", "trust"]
-"""A table of the configuration file."""
+
+# The tables that share the names of services, with their namespaces and grants.
 NAMED_KINDS: Final[tuple[EntryKind, ...]] = "services", "workers", "jobs"
-"""The tables that share the names of services, with their namespaces and grants."""
+
 MtlsMode = Literal["enforced", "optional"]
 EntryKey = tuple[EntryKind, str]
-EntryAction = Literal["add", "change", "take", "remove", "keep", "stale"]
-"""The effect of a configuration on an entry.
 
-"take" changes only the source. "stale" keeps an entry that its source no longer has.
-"""
+# The effect of a configuration on an entry. "take" changes only the source. "stale" keeps an entry
+# that its source no longer has.
+EntryAction = Literal["add", "change", "take", "remove", "keep", "stale"]
 
 
 class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,8 +71,7 @@ class DeclaredService(msgspec.Struct, frozen=True, kw_only=True):
 class DeclaredWorker(msgspec.Struct, frozen=True, kw_only=True):
     """A program that is expected to run all the time, without an address."""
 
-    min_instances: int = 1
-    """The number of replicas below which the worker has a problem."""
+    min_instances: int = 1  # The number of replicas below which the worker has a problem.
 
 
 class DeclaredJob(msgspec.Struct, frozen=True, kw_only=True):
@@ -86,10 +85,8 @@ class EntrySource(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The configuration to which an entry belongs."""
 
     name: str
-    namespace: str
-    """The default namespace with which the configuration was applied."""
-    identity: str
-    """The identity that has applied the configuration, or "" without a token."""
+    namespace: str  # The default namespace with which the configuration was applied.
+    identity: str  # The identity that has applied the configuration, or "" without a token.
 
 
 class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -98,8 +95,7 @@ class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: EntryKind
     name: str
     action: EntryAction
-    owner: EntrySource | None = None
-    """The entry's source, if that is not the source of the request."""
+    owner: EntrySource | None = None  # The entry's source, if it is not that of the request.
 
     @property
     def key(self) -> EntryKey:

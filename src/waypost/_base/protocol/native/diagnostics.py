@@ -15,8 +15,7 @@ from waypost._base.protocol.routing.rollouts import VersionShare
 from waypost._base.protocol.routing.rules import RoutingRule, Split, SplitEvent
 from waypost.model import ChangeKind, Health, InstanceId, Record, Revision
 
-LIMIT_MAX: Final = 1_000
-"""The maximum number of changes in one history response. The limit keeps responses small."""
+LIMIT_MAX: Final = 1_000  # The changes in one history response. The limit keeps responses small.
 
 InstanceEvent = Literal[Health, "suspect", "removed", "lost"]
 
@@ -142,13 +141,11 @@ class PastService(msgspec.Struct, frozen=True):
     """The instances that a service had at a point in the past."""
 
     records: list[Record]
+    # The instances whose history no longer reaches back to the requested time. For each of them,
+    # `records` contains the oldest state that is still in the history.
     uncertain: list[InstanceId]
-    """The ids of the instances whose history no longer reaches back to the requested time.
-
-    For each of these instances, ``records`` contains the oldest state that is still in the history.
-    """
+    # The service's rule at that time, or None if it had none or the history no longer shows it.
     rule: RoutingRule | None = None
-    """The service's rule at that time, or None if it had none or the history no longer shows it."""
 
 
 class TrafficFigures(msgspec.Struct, frozen=True, gc=False):
@@ -321,11 +318,9 @@ class VersionCalls(msgspec.Struct, frozen=True):
     """The attempts on one version's instances in the reports that arrived at about one time."""
 
     version: str
-    age_s: int
-    """The whole seconds since the first of these reports."""
+    age_s: int  # The whole seconds since the first of these reports.
     calls: int
-    failed: int
-    """The attempts that got a server error or no response."""
+    failed: int  # The attempts that got a server error or no response.
 
 
 class RecentCalls(msgspec.Struct, frozen=True):
@@ -335,8 +330,9 @@ class RecentCalls(msgspec.Struct, frozen=True):
     that has arrived.
     """
 
+    # Whether reports keep arriving. TCP connections do not count, as they hide their calls.
     is_called: bool
-    """Whether reports keep arriving. TCP connections do not count, as they hide their calls."""
+
     versions: list[VersionCalls]
 
 

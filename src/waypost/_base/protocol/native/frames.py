@@ -13,19 +13,17 @@ from waypost.errors import ProtocolViolation
 _HEAD: Final = Struct(">IBI")
 _HEAD_BYTES: Final = _HEAD.size
 _LENGTH_BYTES: Final = 4
+
+# The `length` of a frame without a body, which counts only the kind and the id.
 _LEN_MIN: Final = _HEAD_BYTES - _LENGTH_BYTES
-"""The ``length`` of a frame without a body, which counts only the kind and the id."""
+
 _unpack = _HEAD.unpack_from
 
+# The limit for the first frame on a connection. The client has not authenticated yet, so it is low
+# to prevent memory exhaustion attacks.
 HANDSHAKE_BYTES_MAX: Final = 4 << 10
-"""The maximum size of the first frame on a connection.
 
-The client has not authenticated yet at that point, so the limit is low to prevent memory exhaustion
-attacks.
-"""
-
-Frame = tuple[int, int, bytes]
-"""A decoded frame as (kind, id, body)."""
+Frame = tuple[int, int, bytes]  # The kind, the id and the body.
 
 
 def encode_frame(kind: int, frame_id: int, body: bytes = b"") -> bytes:
@@ -44,8 +42,7 @@ class FrameReader:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self._buffer = bytearray()
-        self._missing = 0
-        """The minimum number of bytes still needed to complete the current frame."""
+        self._missing = 0  # The minimum number of bytes still needed to complete the current frame.
 
     @property
     def unfinished_bytes(self) -> int:

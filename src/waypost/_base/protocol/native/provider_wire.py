@@ -12,10 +12,8 @@ class AttachSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A request to open a session, or move it to this connection. The response is ``Attached``."""
 
     session: str
-    ttl_ms: int
-    """The session's TTL. The session expires if the client sends no frames for this long."""
-    grace_ms: int
-    """The grace period, which is how long the session survives after its connection is lost."""
+    ttl_ms: int  # The session expires if the client sends no frames for this long.
+    grace_ms: int  # How long the session survives after its connection is lost.
 
 
 class Outcomes(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -36,13 +34,11 @@ class Attached(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     revision: Revision
     outcomes: list[Outcome]
+    # The instances that are registered under the session, or None if the node did not send them.
+    # The list is at least as recent as `revision`.
     holds: list[Holding] | None = None
-    """The instances that are registered under the session, or None if the node did not send them.
-
-    The list is at least as recent as ``revision``.
-    """
+    # False if the node would refuse a VERIFY request now, because it has started too many.
     can_verify: bool = True
-    """False if the node would refuse a VERIFY request now, because it has started too many."""
 
 
 class Checked(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -65,19 +61,13 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName
     id: InstanceId
     deadline_ms: int = 10_000
-    incarnation: int = 0
-    """The incarnation number that the instance must have, or 0 to skip this check."""
+    incarnation: int = 0  # The one that the instance must have, or 0 to skip this check.
+    # True if the instance is about to stop. The node then skips the wait if no other instance can
+    # take the calls, which fail in any case until the instance has restarted.
     is_stopping: bool = False
-    """True if the instance is about to stop.
-
-    The node then skips the wait if no other instance can take the calls. Waiting would not help,
-    because the calls fail in any case until the instance has restarted.
-    """
+    # None if the provider drains its own instance, or the reason if an operator drains it. An
+    # operator's drain outlasts a restart of the instance.
     why: str | None = None
-    """None if the provider drains its own instance, or the reason if an operator drains it.
-
-    An operator's drain outlasts a restart of the instance.
-    """
 
 
 class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -121,8 +111,7 @@ class Verified(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     reachable: bool
     why: str
-    seen_as: str
-    """The client's address as seen by the node."""
+    seen_as: str  # The client's address, as the node sees it.
 
 
 decode_write = msgspec.msgpack.Decoder(list[ClientCommand]).decode

@@ -10,23 +10,23 @@ import msgspec
 from waypost._base.protocol.native.applications import Confirmation, Supersession
 from waypost.errors import repr_without
 
+# How often a program asks each node. A node pings an idle client about as often.
 STANDING_INTERVAL_S: Final = 5.0
-"""How often a program asks each node. A node pings an idle client about as often."""
+# How often a program asks while it has lost a path, so that a node soon notices the repair.
 LOST_INTERVAL_S: Final = 1.0
-"""How often a program asks while it has lost a path, so that a node soon notices the repair."""
+
+# The words for each supersession, in which "it" is the program.
 REASONS: Final[dict[Supersession, str]] = {
     "replaced": "a later deploy has accepted another version, or another machine of that name",
     "moved": "a later deploy, which did not include this machine, has replaced or moved it",
     "left out": "a later deploy has succeeded, and did not place it on this machine",
 }
-"""The words for each supersession, in which "it" is the program."""
 
 
 class FailedStart(msgspec.Struct, frozen=True):
     """The end of a service's replica that has never registered, and that nobody has stopped."""
 
-    instance: str
-    """The id with which the replica would have registered."""
+    instance: str  # The id with which the replica would have registered.
     exit_code: int
 
 
@@ -34,14 +34,13 @@ class StandingRequest(msgspec.Struct, frozen=True):
     """The body of a ``STANDING`` frame."""
 
     confirmation: Confirmation
-    wants_fresh: bool = False
-    """Whether the node should first try to catch up with the cluster."""
+    wants_fresh: bool = False  # Whether the node should first try to catch up with the cluster.
+    # The token whose identity the connection counts toward. An invalid token is ignored.
     token: str = ""
-    """The token whose identity the connection counts toward. An invalid token is ignored."""
+    # The volumes and temporary paths that are no longer mounted. They need the program's token.
     lost_paths: tuple[str, ...] = ()
-    """The volumes and temporary paths that are no longer mounted. They need the program's token."""
+    # Set in one last request after such an end. It needs the program's token.
     failed_start: FailedStart | None = None
-    """Set in one last request after such an end. It needs the program's token."""
 
     __repr__ = repr_without("token")
 
@@ -50,8 +49,7 @@ class Standing(msgspec.Struct, frozen=True):
     """The response to a ``StandingRequest``."""
 
     supersession: Supersession | None
-    is_fresh: bool
-    """Whether the request has asked for a fresh catalog, and the node has caught up."""
+    is_fresh: bool  # Whether the request has asked for a fresh catalog, and the node has caught up.
 
 
 def is_copy(own: Confirmation, name: str, machine_id: str) -> bool:

@@ -41,17 +41,14 @@ from waypost.model import (
 )
 
 PROTOCOL_VERSION: Final = 1
+
+# The recent writes per client that the server remembers to detect duplicates. The limit bounds its
+# memory. A client must not retry an older write, because the server could no longer recognize it.
 WRITES_PER_CLIENT: Final = 16
-"""The number of recent writes per client that the server remembers in order to detect duplicates.
 
-The limit bounds the server's memory use per client. A client must not retry an older write, because
-the server could no longer recognize it as a duplicate.
-"""
+# How long a client may resend a write. The registry deduplicates it for at least twice as long.
+# Five minutes outlast any failover, and keep the registry's memory for short-lived clients small.
 RESEND_MAX_S: Final = 300
-"""How long a client may resend a write. The registry deduplicates it for at least twice as long.
-
-Five minutes outlast any failover, and keep the registry's memory for short-lived clients small.
-"""
 
 # Frames sent by clients
 HELLO: Final = 1
@@ -71,99 +68,80 @@ CHECKS: Final = 14
 BACKUP: Final = 15
 ACCESS: Final = 18
 CERTIFICATE: Final = 19
+
+# Requests the audit log. The body is the maximum age of the entries in milliseconds, or -1 to fetch
+# the next chunk.
 AUDIT: Final = 20
-"""The frame kind that requests the audit log.
 
-The body is the maximum age of the entries in milliseconds, or -1 to fetch the next chunk.
-"""
+# Requests this node's access log, which records logins, denied requests and key reads. The body is
+# as in `AUDIT`.
 ACCESS_LOG: Final = 21
-"""The frame kind that requests this node's access log, which records logins, denied requests and
-key reads.
 
-The body has the same format as in an ``AUDIT`` frame.
-"""
 LOAD: Final = 22
 INSPECT: Final = 23
+
+# Responds to `WHICH` with the instance that the client's load balancer picked. The frame id is the
+# watch id.
 CHOICE: Final = 24
-"""The frame kind with which a client reports the instance that its load balancer picked.
 
-The client sends this frame in response to a ``WHICH`` frame, and uses the watch id as the frame id.
-"""
+# Renews an agent's session, on a connection that nothing else uses. The body is `AgentReport`, and
+# the response is `AgentState`.
 AGENT_REPORT: Final = 26
-"""The frame kind with which an agent renews its session. Nothing else uses that connection.
 
-The body is ``AgentReport``, and the response is ``AgentState``.
-"""
-AGENT_DNS: Final = 27
-"""The frame kind with which an agent forwards a DNS query. The response is ``AgentReply``."""
+AGENT_DNS: Final = 27  # An agent forwards a DNS query. The response is `AgentReply`.
+
+# An agent sends this instead of `HELLO` to switch the connection to HTTP/1.1. The body is
+# `AgentTunnel`. The agent sends its first HTTP request after the response.
 AGENT_TUNNEL: Final = 28
-"""The frame kind that an agent sends instead of ``HELLO`` to switch the connection to HTTP/1.1.
 
-The body is ``AgentTunnel``. The agent sends its first HTTP request after the response.
-"""
+# Exchanges the JWT in the body for a token. It may precede `HELLO`. The response is a `PIECE` with
+# a `LoginToken`.
 LOGIN: Final = 29
-"""The frame kind that exchanges a JWT for a token. It may precede ``HELLO``.
 
-The body is the JWT, and the response is a ``PIECE`` frame with a ``LoginToken``.
-"""
+# A consumer reports its attempts, if `Welcome.traffic_ms` is set. The body is a `TrafficReport`
+# (see `traffic`), and the response is a `PACE`.
 TRAFFIC: Final = 30
-"""The frame kind with which a consumer reports its attempts, if ``Welcome.traffic_ms`` is set.
 
-The body is a ``TrafficReport`` (see ``traffic``), and the response is a ``PACE`` frame.
-"""
+# Controls a rollout. The body is a `RolloutRequest`, and the response is a `PIECE` with the
+# `RolloutStatus`.
 ROLLOUT: Final = 31
-"""The frame kind that controls a rollout. The body is ``RolloutRequest``.
 
-The response is a ``PIECE`` frame with the ``RolloutStatus``.
-"""
+# A gateway reports its attempts by address. The body is an `AttemptReport` (see `attempts`), and
+# the response is a `PIECE` with a `ReportReceipt`.
 ATTEMPTS: Final = 55
-"""The frame kind with which a gateway reports its attempts by address.
 
-The body is an ``AttemptReport`` (see ``attempts``), and the response is a ``PIECE`` frame with a
-``ReportReceipt``.
-"""
-AGENT_RESULTS: Final = 61
-"""The frame kind with which an agent reports the results of checks (see ``AgentResults``)."""
-AGENT_ENTRIES: Final = 62
-"""The frame kind that requests the ``AgentEntries`` of the machine whose name is the body."""
-AGENT_ACCOUNT: Final = 63
-"""The frame kind that requests the account of a client's token (see ``AgentAccount``)."""
+AGENT_RESULTS: Final = 61  # An agent reports the results of checks (see `AgentResults`).
+AGENT_ENTRIES: Final = 62  # Requests the `AgentEntries` of the machine whose name is the body.
+AGENT_ACCOUNT: Final = 63  # Requests the account of a client's token (see `AgentAccount`).
+
+# Compares, applies or exports a configuration (see `configuration`). The body is a
+# `ConfigurationRequest`, and the response is a `PIECE` with the result.
 CONFIGURE: Final = 59
-"""The frame kind that compares, applies or exports a configuration (see ``configuration``).
 
-The body is a ``ConfigurationRequest``. The response is a ``PIECE`` frame with the result.
-"""
+# Requests an instance's readiness. The body is a `ReadyRequest`, and the response is a `PIECE` with
+# the `ReadyStatus`.
 READY: Final = 96
-"""The frame kind that requests an instance's readiness.
 
-The body is a ``ReadyRequest``. The response is a ``PIECE`` frame with the ``ReadyStatus``.
-"""
+# Requests a certificate for mutual TLS between services. The body is a `SignRequest`, and the
+# response is a `PIECE` with the `Signed` certificate.
 SIGN: Final = 97
-"""The frame kind that requests a certificate for mutual TLS between services.
 
-The body is a ``SignRequest``. The response is a ``PIECE`` frame with the ``Signed`` certificate.
-"""
+# An inbound proxy polls for the callers that it may admit. The body is an `InboundReport`, and the
+# response is a `PIECE` with an `Admission` or nil.
 ADMISSION: Final = 98
-"""The frame kind with which an inbound proxy polls for the callers that it may admit.
 
-The body is an ``InboundReport``. The response is a ``PIECE`` frame with an ``Admission`` or nil.
-"""
+# Shows or changes whether a service enforces mutual TLS. The body is a `ProtectionRequest`, and the
+# response is a `PIECE` with the `Protection`.
 PROTECTION: Final = 99
-"""The frame kind that shows or changes whether a service enforces mutual TLS.
 
-The body is a ``ProtectionRequest``. The response is a ``PIECE`` frame with the ``Protection``.
-"""
+# An admin reads or writes the record of a deployed application. The body is a source or a
+# `PutApplication`. The response is a `PIECE` with the `ApplicationState`, or with nil after a
+# write.
 APPLICATION: Final = 100
-"""The frame kind with which an admin reads or writes the record of a deployed application.
 
-The body is a source or a ``PutApplication``. The response is a ``PIECE`` frame with the
-``ApplicationState``, or with nil after a write.
-"""
+# A deployed program asks whether it must stop. It needs no `HELLO`. The body is a
+# `StandingRequest`, and the response is a `PIECE` with the `Standing`.
 STANDING: Final = 101
-"""The frame kind with which a deployed program asks whether it must stop. It needs no ``HELLO``.
-
-The body is a ``StandingRequest``. The response is a ``PIECE`` frame with the ``Standing``.
-"""
 
 # Frames sent by either side
 PING: Final = 16
@@ -188,72 +166,52 @@ CHECKED: Final = 46
 SUPERSEDED: Final = 47
 PIECE: Final = 48
 ALLOWED: Final = 49
+
+# Acknowledges `LOAD` or `TRAFFIC`. The body is the number of milliseconds until the client should
+# send its next report of that kind.
 PACE: Final = 50
-"""The frame kind with which a node acknowledges a ``LOAD`` or ``TRAFFIC`` frame.
 
-The body is the number of milliseconds until the client should send its next report of that kind.
-"""
 WEIGHTS: Final = 51
-WHICH: Final = 52
-"""The frame kind with which a node requests a report of the client's next load-balancing pick."""
+WHICH: Final = 52  # Requests a report of the client's next load-balancing pick.
+
+# Carries a watched service's `RoutingRule`, or nil for no rule. It takes effect together with the
+# watch's next snapshot, changes or bookmark.
 RULE: Final = 53
-"""The frame kind with which a node sends a watched service's ``RoutingRule``, or nil for no rule.
 
-The rule takes effect together with the watch's next snapshot, changes or bookmark.
-"""
+# Requests a `SEEN` frame, because a drain is waiting. The body is a revision, which the client
+# returns once it has applied the watch's earlier events.
 CONFIRM: Final = 57
-"""The frame kind with which a node requests a ``SEEN`` frame, because a drain is waiting.
 
-The body is a revision. The client returns it once it has applied the watch's earlier events.
-"""
-NODES: Final = 58
-"""The frame kind with which a node replaces the addresses in ``Welcome.members``."""
+NODES: Final = 58  # Replaces the addresses in `Welcome.members`.
+
+# Carries routing rules by service name, in a watch of all services. They belong to the services in
+# the watch's next snapshot or changes. Such a service has no rule if no frame names it. A nil rule
+# was removed.
 RULES: Final = 60
-"""The frame kind that carries routing rules by service name, in a watch of all services.
 
-The rules belong to the services in the watch's next snapshot or changes. Such a service has no rule
-if no frame names it. A nil rule was removed.
-"""
+# Carries a watched service's `CallSettings`. A new watch starts without settings, and a resumed one
+# keeps those of the client. They take effect together with the watch's next event, like a rule.
 CALLS: Final = 64
-"""The frame kind with which a node sends a watched service's ``CallSettings``.
 
-A new watch starts without settings, and a resumed one keeps those of the client. They take effect
-together with the watch's next event, like a rule.
-"""
-LEADING: Final = 102
-"""The frame kind with which a node reports a new value of ``Welcome.is_leading``."""
+LEADING: Final = 102  # Reports a new value of `Welcome.is_leading`.
 
+# The largest frame that a client accepts. It must hold all instances of a large service.
 RESPONSE_BYTES_MAX: Final = 64 << 20
-"""The largest frame that a client accepts.
-
-One frame must be able to hold all instances of a large service.
-"""
+# Per frame. A larger snapshot is split into several frames, so that each is decoded quickly.
 RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
-"""The maximum number of records per snapshot frame.
+CHECKS_PER_RESPONSE_MAX: Final = 1_000  # Keeps the response small.
 
-Larger snapshots are split into several frames, so that each frame can be decoded quickly.
-"""
-CHECKS_PER_RESPONSE_MAX: Final = 1_000
-"""The maximum number of health checks in one response. The limit keeps the response small."""
+# The long-running requests in progress per connection. Each runs in its own task, so this bounds
+# the memory that one client can use.
 TASKS_MAX: Final = 256
-"""The maximum number of long-running requests in progress per connection.
 
-Each of these requests runs in its own task, so the limit bounds the memory that one client can use.
-"""
-WATCHES_PER_CONNECTION_MAX: Final = 10_000
-"""The maximum number of watches per connection.
+WATCHES_PER_CONNECTION_MAX: Final = 10_000  # Keeps one client from exhausting the node's memory.
+PING_MS: Final = 1_000  # A client that expects a response pings after this much silence.
+PINGS_PER_LEASE: Final = 3  # With three intervals per lease, one late ping does not end a session.
 
-The limit prevents a single client from exhausting the node's memory.
-"""
-PING_MS: Final = 1_000
-"""The keep-alive interval. A client that expects a response pings after this much silence."""
-PINGS_PER_LEASE: Final = 3
-"""The number of ping intervals per lease. With three, one late ping does not end a session."""
+# How long either side waits for an expected frame before disconnecting. It spans several ping
+# intervals, so that a single late ping does not close the connection.
 DEADLINE_MS: Final = 5_000
-"""How long either side waits for an expected frame before disconnecting.
-
-The timeout spans several ping intervals, so a single late ping does not close the connection.
-"""
 
 Consistency = Literal["default", "linearizable"]
 """Whether a read may use local data, or must include every acknowledged write."""
@@ -266,18 +224,12 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     version: int
-    agent: str = ""
-    """The name and release of the client library. Nodes do not use it yet."""
+    agent: str = ""  # The name and release of the client library. Nodes do not use it yet.
+    # A random id that a client process uses on all of its connections. Together with the id of a
+    # WRITE frame, it identifies a write, so that a retried write is applied only once.
     client: str = ""
-    """A random id that a client process uses on all of its connections.
-
-    The client id and the id of a WRITE frame together identify a write, so that a retried write is
-    applied only once.
-    """
-    token: str = ""
-    """The token that authenticates the connection, or "" for an anonymous client."""
-    traffic: bool = False
-    """Whether the client understands ``Welcome.traffic_ms``."""
+    token: str = ""  # The token that authenticates the connection, or "" for an anonymous client.
+    traffic: bool = False  # Whether the client understands `Welcome.traffic_ms`.
 
     __repr__ = repr_without("token")
 
@@ -287,46 +239,33 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     version: int
     node: str
-    cluster: str
-    """The cluster id. Revision numbers from different clusters cannot be compared."""
+    cluster: str  # The cluster id. Revision numbers from different clusters cannot be compared.
     revision: Revision
-    ping_ms: int
-    """The idle time after which a client that expects a response sends a ping."""
-    deadline_ms: int
-    """How long either side waits for an expected frame before it closes the connection."""
+    ping_ms: int  # The idle time after which a client that expects a response sends a ping.
+    deadline_ms: int  # Either side closes the connection if an expected frame takes longer.
+    # The native addresses of the members and the usable learners. Empty for a single node.
     members: tuple[str, ...] = ()
-    """The native addresses of the members and the usable learners. Empty for a single node."""
-    leader: str = ""
-    """The name of the last known leader, or "" if there is none."""
-    token_left_ms: int = 0
-    """The time until the connection's token expires, or 0 if it never expires."""
+    leader: str = ""  # The name of the last known leader, or "" if there is none.
+    token_left_ms: int = 0  # The time until the connection's token expires, or 0 if it never does.
+    # The names of the local site and of all remote sites that this node watches. Empty if there are
+    # no remote sites.
     sites: tuple[str, ...] = ()
-    """The names of the local site and of all remote sites that this node watches.
-
-    Empty if there are no remote sites.
-    """
-    stale_ms: int = 0
-    """The age of the node's data if the node has no quorum, and otherwise 0."""
+    stale_ms: int = 0  # The age of the node's data if the node has no quorum, and otherwise 0.
+    # The host at which other machines reach the node, if the client connects over loopback.
     public_host: str = ""
-    """The host at which other machines reach the node, if the client connects over loopback."""
-    traffic_ms: int = 0
-    """The interval between traffic reports, or 0 if the node does not accept them."""
-    namespace: str = ""
-    """The default namespace of the connection's identity, or "" if it has none."""
-    has_namespaces: bool = False
-    """Whether any identity or trust rule has a default namespace."""
-    site: str = DEFAULT_SITE
-    """The name of the local site."""
+    traffic_ms: int = 0  # The interval between traffic reports, or 0 if the node accepts none.
+    namespace: str = ""  # The default namespace of the connection's identity, or "" if it has none.
+    has_namespaces: bool = False  # Whether any identity or trust rule has a default namespace.
+    site: str = DEFAULT_SITE  # The name of the local site.
+    # Whether the node leads other nodes and has not stalled lately, so that it should be quick.
     is_leading: bool = False
-    """Whether the node leads other nodes and has not stalled lately, so that it should be quick."""
 
 
 class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The response to a ``LOGIN`` frame."""
 
     token: str
-    left_ms: int
-    """The time until the token expires."""
+    left_ms: int  # The time until the token expires.
     identity: str
 
     __repr__ = repr_without("token")
@@ -349,15 +288,13 @@ class Resolve(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName
     query: Query = PLAIN_QUERY
     consistency: Consistency = "default"
+    # The maximum acceptable age of the data, or -1 for no limit. If the node's data is older, the
+    # request fails with a `too-stale` error.
     max_stale_ms: int = -1
-    """The maximum acceptable age of the data, or -1 for no limit.
-
-    If the node's data is older, the request fails with a ``too-stale`` error.
-    """
+    # The latest revision that the client has seen. The response must be at least this recent.
     min_revision: Revision = 0
-    """The latest revision that the client has seen. The response must be at least this recent."""
+    # The age of the client's cached instances from each remote site.
     site_ages_ms: dict[str, int] | None = None
-    """The age of the client's cached instances from each remote site."""
 
 
 class Resolved(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -366,8 +303,7 @@ class Resolved(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision
     age_ms: int
     source: Source
-    known: bool
-    """False if the service has no registered instances, regardless of the query."""
+    known: bool  # False if the service has no registered instances, regardless of the query.
     records: list[Record]
 
 
@@ -414,34 +350,22 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     since: Revision = 0
-    weights: bool = False
-    """Whether the node should also send load balancing weights, in ``WEIGHTS`` frames."""
+    weights: bool = False  # Also send load balancing weights, in `WEIGHTS` frames.
+    # The name of the client program, if it sends requests to the watched service. The node may then
+    # send `WHICH` frames to sample the client's load balancing decisions.
     consumer: str = ""
-    """The name of the client program, if it sends requests to the watched service.
-
-    If this is set, the node may send ``WHICH`` frames to sample the client's load balancing
-    decisions.
-    """
+    # Whether a watch on all services skips the services that the client may not access. If False,
+    # such a watch fails unless the client may access every service of its namespace.
     partial: bool = False
-    """Whether a watch on all services skips the services that the client may not access.
-
-    If False, such a watch fails unless the client may access every service of its namespace.
-    """
+    # Whether the client has cached instances from remote sites. The node needs this to resume a
+    # watch, because the `since` revision covers only the instances of the local site.
     holds_other_sites: bool = False
-    """Whether the client has cached instances from remote sites.
-
-    The node needs this flag when it resumes a watch, because the ``since`` revision covers only the
-    instances of the local site.
-    """
+    # The age of the client's cached instances from each remote site.
     site_ages_ms: dict[str, int] | None = None
-    """The age of the client's cached instances from each remote site."""
+    # How long ago the client last knew that its copy was current, or 0 if that is unknown. The node
+    # uses this to detect a `since` revision from a part of the log that has been lost.
     since_age_ms: int = 0
-    """How long ago the client last knew that its copy was current, or 0 if that is unknown.
-
-    The node uses this to detect a ``since`` revision from a part of the log that has been lost.
-    """
-    rule: bool = False
-    """Whether the node should also send routing rules, in ``RULE`` or ``RULES`` frames."""
+    rule: bool = False  # Also send routing rules, in `RULE` or `RULES` frames.
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -467,20 +391,14 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ]
     service: ServiceName = ""
     id: InstanceId = ""
-    time_ms: int = 0
-    """The start of a ``history`` request's time range, as a Unix time in milliseconds."""
+    time_ms: int = 0  # The start of a `history` request's time range, in Unix milliseconds.
     before: Revision = 0
     limit: int = 20
-    site: str = ""
-    """The site whose services are listed by a ``services`` request."""
-    prefix: str = ""
-    """The prefix of the keys that a ``keys`` request returns."""
-    min_revision: Revision = 0
-    """The latest revision that the client has seen, for a ``splits`` request."""
-    namespace: str = ""
-    """The namespace to which a ``search``, or a ``history`` of all services, is limited, if any."""
-    text: str = ""
-    """The text that a ``search`` request looks for."""
+    site: str = ""  # The site whose services a `services` request lists.
+    prefix: str = ""  # The prefix of the keys that a `keys` request returns.
+    min_revision: Revision = 0  # For `splits`, the latest revision that the client has seen.
+    namespace: str = ""  # If set, it limits a `search`, or a `history` of all services.
+    text: str = ""  # What a `search` request looks for.
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -488,8 +406,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     revision: Revision
     records: list[Record]
-    more: bool = False
-    """True if more frames follow. The snapshot is complete only after the last frame."""
+    more: bool = False  # More frames follow. The snapshot is complete only after the last one.
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, gc=False):

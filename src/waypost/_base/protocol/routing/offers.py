@@ -37,14 +37,12 @@ HEALTHY: Final = 0
 SUSPECT: Final = 1
 UNCONFIRMED: Final = 2
 
+# The equivalent weight of the instance that receives the most calls. HAProxy rejects a weight above
+# 256 in a generated configuration, and reduces SRV weights to 256 levels.
 HEAVIEST: Final = 255
-"""The equivalent weight of the instance that receives the most calls.
 
-HAProxy rejects a weight above 256 in a generated configuration, and reduces SRV weights to 256
-levels.
-"""
+# The sum of the weights for clients that accept large ones, which keeps a small share exact.
 _EXACT_TOTAL: Final = 10**9
-"""The sum of the weights for clients that accept large ones, which keeps a small share exact."""
 
 
 class _Rank(msgspec.Struct, frozen=True, order=True, gc=False):
@@ -65,12 +63,12 @@ class _Ranking:
         self._rule = rule
         self._has_resolvable = False
         self._best_rank = _WORST_RANK
+        # The best tier of an instance that is not draining, whether it is resolvable or not.
         self._best_undrained_tier = REJECTED
-        """The best tier of an instance that is not draining, whether it is resolvable or not."""
+        # The versions that have a resolvable instance that is not suspect.
         self._healthy_versions: set[str] = set()
-        """The versions that have a resolvable instance that is not suspect."""
+        # Whether a canary runs, and one of `_healthy_versions` is an accepted version.
         self._has_canary_fallback = False
-        """Whether a canary runs, and one of ``_healthy_versions`` is an accepted version."""
 
     def add(self, version: str, contact: int, *, is_resolvable: bool, is_drained: bool) -> None:
         rule = self._rule
@@ -119,13 +117,12 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
 
     version: str
     health: Health
-    contact: int
-    """``HEALTHY``, or ``SUSPECT`` or ``UNCONFIRMED`` if the registry has no contact with it."""
+    contact: int  # `HEALTHY`, or `SUSPECT` or `UNCONFIRMED` if the registry has no contact with it.
     weight: float
     is_resolvable: bool = True
     is_drained: bool = False
+    # Whether a suspect instance has a silent health check, which Consul shows as failed.
     fails_check: bool = False
-    """Whether a suspect instance has a silent health check, which Consul shows as failed."""
 
     @property
     def is_suspect(self) -> bool:
@@ -161,23 +158,18 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     """
 
     role: Role
+    # False if the instance is draining or a spare, or if its version is not in use. Many clients
+    # ignore health, so even a lookup that shows failed instances must omit these. The exception is
+    # a spare with `fails_check`, which is listed like other failed instances.
     is_listed: bool
-    """False if the instance is draining or a spare, or if its version is not in use.
-
-    Many clients ignore health, so even a lookup that shows failed instances must omit these. The
-    exception is a spare with ``fails_check``, which is listed like other failed instances.
-    """
-    fraction: float
-    """The instance's part of the calls, which is 0 unless it is serving."""
+    fraction: float  # The instance's part of the calls, which is 0 unless it is serving.
+    # The equivalent weight up to `HEAVIEST`, or None unless several versions have a share.
     weight: float | None
-    """The equivalent weight up to ``HEAVIEST``, or None unless several versions have a share."""
+    # Whether an API must state the default weight of 1, because another instance has more. The
+    # framework Kratos would count a missing weight as 100.
     must_state_weight: bool = False
-    """Whether an API must state the default weight of 1, because another instance has more.
-
-    The framework Kratos would count a missing weight as 100.
-    """
+    # A whole number that replaces the own weight, if some own weights are not whole numbers.
     scaled_weight: int | None = None
-    """A whole number that replaces the own weight, if some own weights are not whole numbers."""
 
     @property
     def exact_weight(self) -> int:
@@ -206,8 +198,10 @@ class Offers(dict[Candidate, Offer]):
 
     def __init__(self, rule: RoutingRule | None, records: Iterable[Record] = ()) -> None:
         self._rule = rule
+
+        # The weights of the resolvable instances, by version and contact.
         self._resolvable: dict[tuple[str, int], _Weights] = defaultdict(_Weights)
-        """The weights of the resolvable instances, by version and contact."""
+
         self._ranking = _Ranking(rule)
         if records:
             self.add(map(candidate_of, records))

@@ -9,14 +9,11 @@ from typing import Final
 
 from waypost._base.protocol.routing.rules import RoutingRule
 
+# The versions with a share in a split. While a canary runs, all that are not rejected.
 SHARED: Final = 0
-"""The versions with a share in a split. While a canary runs, all that are not rejected."""
-UNLISTED: Final = 1
-"""The versions that no split lists. Without a rule, these are all versions."""
-EXCLUDED: Final = 2
-"""The versions that a split lists with a share of 0."""
-REJECTED: Final = 3
-"""The versions that a rollout has rejected."""
+UNLISTED: Final = 1  # The versions that no split lists. Without a rule, these are all versions.
+EXCLUDED: Final = 2  # The versions that a split lists with a share of 0.
+REJECTED: Final = 3  # The versions that a rollout has rejected.
 
 
 def tier_of(rule: RoutingRule | None, version: str) -> int:

@@ -6,12 +6,14 @@ import msgspec
 
 from waypost.model import ServiceName
 
+# The start of the paths at which nodes and agents report the readiness of any instance.
 READY_PREFIX: Final = "/api/v1/ready/"
-"""The start of the paths at which nodes and agents report the readiness of any instance."""
 
 ReadyState = Literal[
     "unregistered", "unhealthy", "circular", "canary", "rejected", "ready", "unreachable", "refused"
 ]
+
+# The texts are fixed, because anyone can read a readiness port.
 REASONS: Final[dict[ReadyState, str]] = {
     "unregistered": "The instance has not registered. If that lasts, check its log, its version "
     "and its connection to the registry.",
@@ -24,7 +26,6 @@ REASONS: Final[dict[ReadyState, str]] = {
     "unreachable": "The registry has not returned a verdict. See 'waypost status'.",
     "refused": "The registry refused to register this server. See the server's log.",
 }
-"""The text for each state. The texts are fixed, because anyone can read a readiness port."""
 
 
 class ReadyRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -32,8 +33,7 @@ class ReadyRequest(msgspec.Struct, frozen=True, array_like=True):
 
     service: ServiceName
     version: str = ""
-    instance: str = ""
-    """An instance's id, its host, or its host and port."""
+    instance: str = ""  # An instance's id, its host, or its host and port.
 
 
 class ReadyStatus(msgspec.Struct, frozen=True):

@@ -20,8 +20,8 @@ def _group(version: str, contact: int) -> Candidate:
     return Candidate(version, "passing", contact, 1.0)
 
 
+# The decision for every service without a rule or a suspect. Sharing it saves memory.
 _DEFAULT_OFFERS: Final = Offers(None)
-"""The decision for every service without a rule or a suspect. Sharing it saves memory."""
 _DEFAULT_OFFERS.add([_group(version="", contact=0)])  # One healthy instance
 
 
@@ -32,8 +32,7 @@ class Roles:
 
     def __init__(self) -> None:
         self.rule: RoutingRule | None = None
-        self.groups: dict[Candidate, int] = {}
-        """The number of instances in each group."""
+        self.groups: dict[Candidate, int] = {}  # The number of instances in each group.
         self._group_of: dict[InstanceId, Candidate] = {}
         self._have_groups_changed = False
         self._offers: Offers = _DEFAULT_OFFERS

@@ -14,10 +14,9 @@ from msgspec.structs import replace
 from waypost.errors import Invalid
 from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_MAX, TEXT_PATTERN
 
+# The longest duration in a plan. A longer one is more likely a mistake in the unit.
 DURATION_MS_MAX: Final = 30 * 86_400_000
-"""The longest duration in a plan. A longer one is more likely a mistake in the unit."""
-DEFAULT_MAX_SLOWDOWN: Final = 1.25
-"""Equal instances on different machines can differ by this factor."""
+DEFAULT_MAX_SLOWDOWN: Final = 1.25  # Equal instances on different machines can differ this much.
 
 RolloutFailureAction = Literal["rollback", "pause"]
 """The reaction to a rollout that fails."""
@@ -76,6 +75,7 @@ class RolloutPlan(msgspec.Struct, frozen=True, kw_only=True):
         return replace(self, witnesses=(), check_url="", notify_url="")
 
 
+# The valid values of each field, in words that fit the commands as well as the APIs.
 _RANGES: Final = {
     "steps": f"The steps must be a list of 1 to {RULE_ITEMS_MAX} percentages from 0.01 to 100.",
     "hold_ms": "The hold must be from 0 s to 30 days.",
@@ -91,7 +91,6 @@ _RANGES: Final = {
     "check_url": f"The check URL must be a string of at most {STRING_CHARS_MAX} characters.",
     "notify_url": f"The notify URL must be a string of at most {STRING_CHARS_MAX} characters.",
 }
-"""The valid values of each field, in words that fit the commands as well as the APIs."""
 
 
 def validate_plan(plan: RolloutPlan) -> None:

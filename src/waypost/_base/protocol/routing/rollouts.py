@@ -13,13 +13,14 @@ from waypost._base.protocol.routing.rules import ACTIVE_STATES, RolloutLabel, Ro
 from waypost.model import ServiceName
 from waypost.model._names import command_argument
 
+# Only a deploy uses "cancel", for a version that it has removed before accepting it.
 RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote", "cancel"]
-"""Only a deploy uses "cancel", for a version that it has removed before accepting it."""
+
+# The fix for a service whose callers do not report.
 HOW_TO_REPORT: Final = (
     "Callers report if they use 'waypost run' (with --upstream, except for Python), "
     "'waypost proxy' or 'waypost report'."
 )
-"""The fix for a service whose callers do not report."""
 
 
 def after_pause(service: ServiceName) -> str:
@@ -45,11 +46,10 @@ class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):
 
     service: ServiceName
     action: RolloutAction
-    version: str = ""
-    """The version to act on. Except for "start", it defaults to that of the latest rollout."""
+    version: str = ""  # The one to act on. Except for "start", the default is the latest rollout's.
     plan: RolloutPlan = RolloutPlan()
+    # The fields of `plan` whose values come from the service's declaration instead.
     omitted: tuple[str, ...] = ()
-    """The fields of ``plan`` whose values come from the service's declaration instead."""
 
 
 class VersionFigures(msgspec.Struct, frozen=True):

@@ -19,8 +19,8 @@ from waypost.errors import Invalid
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import RULE_ITEMS_MAX, TEXT_CHARS_MAX
 
+# How far the sum of the shares may be from 100, so that three shares of 33.33 are valid.
 _SUM_TOLERANCE: Final = 0.011
-"""How far the sum of the shares may be from 100, so that three shares of 33.33 are valid."""
 
 RolloutState = Literal["running", "paused", "completed", "rolled_back", "aborted", "canceled"]
 """The state of a rollout. The last four states are final.
@@ -32,8 +32,8 @@ ACTIVE_STATES: Final = ("running", "paused")
 RolloutLabel = Literal["", "passed", "not measured", "promoted"]
 """The reason why a completed rollout has accepted its version, or "" in any other state."""
 Verdict = Literal["accepted", "canary", "rejected"]
+# A kind of change to a rule. See `PastSplit.event`.
 SplitEvent = Literal[RolloutState, "split", "waiting"]
-"""A kind of change to a rule. See ``PastSplit.event``."""
 
 
 class Rollout(msgspec.Struct, frozen=True):
@@ -90,20 +90,17 @@ class Rollout(msgspec.Struct, frozen=True):
 class RoutingRule(msgspec.Struct, frozen=True):
     """The split, the latest rollout and the verdicts of one service."""
 
+    # The percentages of an operator's split, which add up to 100. Empty if there is no split.
     shares: dict[str, float] = {}
-    """The percentages of an operator's split, which add up to 100. Empty if there is no split."""
-    rollout: Rollout | None = None
-    """The latest rollout."""
-    revision: Revision = 0
-    """The revision at which the rule was stored."""
-    rejected: tuple[str, ...] = ()
-    """The latest rejected versions, oldest first."""
+    rollout: Rollout | None = None  # The latest rollout.
+    revision: Revision = 0  # The revision at which the rule was stored.
+    rejected: tuple[str, ...] = ()  # The latest rejected versions, oldest first.
+    # The latest accepted versions, oldest first. They need no canary if they start again.
     accepted: tuple[str, ...] = ()
-    """The latest accepted versions, oldest first. They need no canary if they start again."""
+    # Whether the rule belongs to another site, whose rollout gets no reports from this one.
     is_remote: bool = False
-    """Whether the rule belongs to another site, whose rollout gets no reports from this one."""
+    # The accepted versions whose canary was not measured, or was skipped although automatic.
     unmeasured: tuple[str, ...] = ()
-    """The accepted versions whose canary was not measured, or was skipped although automatic."""
 
     @property
     def active_rollout(self) -> Rollout | None:

@@ -8,11 +8,9 @@ from typing import Final
 
 from waypost.model import Record, is_resolvable
 
+# The longest time for which a cached copy of a service is preferred to unconfirmed records. It
+# exceeds Eureka's default lease of 90 s, which is the longest of all APIs.
 HOLD_MAX_S: Final = 120.0
-"""The longest time for which a cached copy of a service is preferred to unconfirmed records.
-
-The time is longer than Eureka's default lease of 90 s, which is the longest of all APIs.
-"""
 
 
 def is_unconfirmed(record: Record) -> bool:
