@@ -134,12 +134,9 @@ class Driver:
         """
         self.member = member
         self.applied = applied
-        self.applied_bytes = 0
-        """The number of log bytes applied since this counter was last reset."""
-        self.status = member.status
-        """The last status that the member reported. The log indexes in this status may be stale."""
-        self.is_over = False
-        """True once the driver has stopped executing steps."""
+        self.applied_bytes = 0  # The log bytes applied since this counter was last reset.
+        self.status = member.status  # As last reported, so its log indexes may be stale.
+        self.is_over = False  # True once the driver has stopped executing steps.
         self._environment = environment
         self._machine = machine
         self._pump = pump
@@ -148,8 +145,9 @@ class Driver:
         # Maps the log index of each committed local proposal to its request id.
         self._request_ids: dict[Index, RequestId] = {}
         self._loading: SnapshotMeta | None = None
+
+        # The steps whose entries and results must wait until a snapshot has been loaded.
         self._backlog: deque[Step] = deque()
-        """The steps whose entries and results must wait until a snapshot has been loaded."""
 
     @property
     def is_loading(self) -> bool:

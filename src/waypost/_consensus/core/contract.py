@@ -89,41 +89,34 @@ __all__ = [
     "Write",
 ]
 
-Seq = int
-"""The sequence number of a write. Each core counts from 1, without gaps."""
-RequestId = int
-"""A request id chosen by the driver. The core returns exactly one result for each id."""
+Seq = int  # The sequence number of a write. Each core counts from 1, without gaps.
+RequestId = int  # Chosen by the driver. The core returns exactly one result for each id.
 
-FOREVER: Ns = (1 << 63) - 1
-"""A value above every real time and log index, which stands for "never" or "none"."""
+FOREVER: Ns = (1 << 63) - 1  # Stands for "never" or "none". Above every real time and log index.
 
-Message = CoreMessage
-"""A message from one consensus core to another. The driver treats the message as opaque."""
+Message = CoreMessage  # From one core to another. The driver treats it as opaque.
 
+# "pre" means that the node is running a pre-vote. A core never reports "learner", because
+# non-voting nodes do not run a core.
 Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"]
-"""The role of a node. ``pre`` means that the node is running a pre-vote.
 
-A core never reports ``learner``, because non-voting nodes do not run a core.
-"""
-Outcome = Literal["committed", "refused", "lost", "unknown"]
-"""How a proposal has ended. ``Done`` explains the values."""
+Outcome = Literal["committed", "refused", "lost", "unknown"]  # `Done` explains the values.
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
     """The state that must survive a restart. In Raft, ``promised`` is (currentTerm, votedFor)."""
 
+    # The highest ballot that this node has voted for or followed. It rejects lower ballots.
     promised: Ballot = NO_BALLOT
-    """The highest ballot that this node has voted for or followed. It rejects lower ballots."""
-    accepted: Ballot = NO_BALLOT
-    """The latest ballot with whose leader the log has been synchronized (Paxos only)."""
-    commit: Index = 0
-    """A lower bound on the commit index."""
-    suspect: bool = False
-    """True if the disk may have lost votes or acknowledged entries.
 
-    While this flag is set, the node does not vote. The flag is cleared once the node has caught up
-    with the leader.
-    """
+    # The latest ballot with whose leader the log has been synchronized (Paxos only).
+    accepted: Ballot = NO_BALLOT
+
+    commit: Index = 0  # A lower bound on the commit index.
+
+    # The disk may have lost votes or acknowledged entries. The node does not vote until it has
+    # caught up with the leader, which clears this flag.
+    suspect: bool = False
 
 
 class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
@@ -140,8 +133,8 @@ class SnapshotMeta(msgspec.Struct, frozen=True, gc=False):
     chain: int
 
 
+# The snapshot of a node that has none, so that its log starts at index 1.
 NO_SNAPSHOT = SnapshotMeta(index=0, ballot=NO_BALLOT, kind=KIND_BATCH, chain=0)
-"""The snapshot of a node that has none, so that its log starts at index 1."""
 
 
 class Write(msgspec.Struct, frozen=True, gc=False):
@@ -169,8 +162,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     entries: tuple[Entry, ...] = ()
     snap: SnapshotMeta | None = None
     sync: bool = True
-    left: Epoch | None = None
-    """The newer epoch, for which the node has left its current one."""
+    left: Epoch | None = None  # The newer epoch, for which the node has left its current one.
     epoch: Epoch | None = None
 
 
@@ -179,18 +171,15 @@ class Boot(msgspec.Struct, frozen=True, gc=False):
 
     hard: HardState = HardState()
     snap: SnapshotMeta = NO_SNAPSHOT
-    entries: tuple[Entry, ...] = ()
-    """The contiguous log entries after ``snap``."""
-    faulty: tuple[Index, ...] = ()
-    """The indexes of entries that were written to disk but can no longer be read.
+    entries: tuple[Entry, ...] = ()  # The contiguous log entries after `snap`.
 
-    These entries must be fetched again from a peer.
-    """
+    # Entries that were written to disk but are unreadable, and must be fetched again from a peer.
+    faulty: tuple[Index, ...] = ()
+
+    # The latest epoch started on this node, or None if its record is unreadable or missing.
     epoch: Epoch | None = None
-    """The latest epoch started on this node, or None if its record is unreadable or missing.
-    """
-    left: Epoch | None = None
-    """A later epoch that this node has been notified of but has not started yet, or None."""
+
+    left: Epoch | None = None  # A later epoch that this node knows of, but has not started yet.
 
     @property
     def newest_epoch(self) -> Epoch | None:
@@ -208,26 +197,19 @@ class Status(msgspec.Struct, frozen=True, gc=False):
 
     role: Role
     ballot: Ballot
-    leader: Nid
-    """The current leader, or 0 if none is known."""
+    leader: Nid  # 0 if no leader is known.
     last: Index
     durable: Index
     commit: Index
-    sealed: Index
-    """The index of the committed Seal entry that ended this epoch, or 0 if the epoch is still open.
-    """
+    sealed: Index  # The committed Seal entry that ended this epoch, or 0 if it is still open.
+
+    # The latest time at which the local state was known to be up to date, on the clock of the `now`
+    # arguments. On a leader, this is the send time of the latest heartbeat that a quorum has
+    # acknowledged, or 0 if there is none yet.
     fresh: Ns = FOREVER
-    """The latest time at which the local state was known to be up to date.
 
-    On a leader, this is the send time of the latest heartbeat that a quorum has acknowledged, or 0
-    if no heartbeat has been acknowledged yet. The value uses the same clock as the ``now``
-    arguments.
-    """
+    # The highest index that each other member is known to have on disk. Only a leader sets this.
     matches: tuple[tuple[Nid, Index], ...] = ()
-    """For each other member, the highest log index that the member is known to have on disk.
-
-    Only a leader sets this field.
-    """
 
 
 class Done(msgspec.Struct, frozen=True, gc=False):
@@ -244,42 +226,35 @@ class Done(msgspec.Struct, frozen=True, gc=False):
     what: Outcome
     index: Index = 0
     hint: Nid = 0
-    why: WaypostError | None = None
-    """The error that explains why the proposal was rejected, or None if there is no specific error.
-    """
+    why: WaypostError | None = None  # The reason for a rejection, if there is a specific one.
 
 
 class Ready(msgspec.Struct, frozen=True, gc=False):
     """The work that the driver must perform next."""
 
-    commit: Index
-    """The commit index. The driver applies the entries up to this index and then calls ``applied``.
-    """
+    commit: Index  # The driver applies the entries up to this index, and then calls `applied`.
+
+    # The (recipient, message) pairs that the driver may send immediately. The protocol tolerates
+    # messages being reordered, duplicated or dropped.
     send: tuple[tuple[Nid, Message], ...] = ()
-    """The messages that the driver may send immediately, as (recipient, message) pairs.
 
-    The protocol tolerates messages being reordered, duplicated or dropped.
-    """
-    write: Write | None = None
-    """A write to submit to the disk. The driver calls ``persisted`` once the write is durable."""
+    write: Write | None = None  # The driver submits it, and calls `persisted` once it is durable.
     done: tuple[Done, ...] = ()
+
+    # Confirmed reads. The driver may serve each once it has applied the entries up to its index.
     reads: tuple[tuple[RequestId, Index], ...] = ()
-    """The confirmed reads, as (request id, log index) pairs.
 
-    The driver may serve a read once the state machine has applied the entries up to that index.
-    """
-    reads_failed: tuple[RequestId, ...] = ()
-    """The ids of the reads that this core could not confirm."""
+    reads_failed: tuple[RequestId, ...] = ()  # The reads that this core could not confirm.
+
+    # Snapshots to send out of band. The driver calls `snapshot_sent` after each transfer.
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
-    """Snapshots to send out of band. The driver calls ``snapshot_sent`` after each transfer."""
-    restore: SnapshotMeta | None = None
-    """A received snapshot that the driver must load before it applies any more entries."""
-    status: Status | None = None
-    """The new status, or None if it is unchanged.
 
-    A status is reported when the role, ballot or leader changes, or when the epoch ends. It is not
-    reported when only the log indexes advance.
-    """
+    # A received snapshot that the driver must load before it applies any more entries.
+    restore: SnapshotMeta | None = None
+
+    # The new status if the role, ballot or leader has changed or the epoch has ended. None if it is
+    # unchanged, or only the log indexes have advanced.
+    status: Status | None = None
 
 
 class Core(Protocol):

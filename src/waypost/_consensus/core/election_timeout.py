@@ -14,21 +14,17 @@ from typing import Final
 
 from waypost._consensus.core.entry import Ns
 
+# The election timeout as a multiple of the longest recent pause. The factor leaves a safety margin,
+# so that a somewhat longer pause does not trigger an election.
 PAUSE_FACTOR: Final = 3
-"""The election timeout as a multiple of the longest recent pause.
 
-The factor leaves a safety margin, so that a somewhat longer pause does not trigger an election.
-"""
+# The maximum election timeout, as a multiple of the configured one. Without this cap, a series of
+# long pauses could delay failover indefinitely.
 TIMEOUT_FACTOR_MAX: Final = 5
-"""The maximum election timeout, as a multiple of the configured timeout.
 
-Without this cap, a series of long pauses could delay failover indefinitely.
-"""
+# How long a pause is remembered, as a multiple of the configured timeout. The period is long so
+# that the timeout does not shrink again between occasional pauses.
 PAUSE_MEMORY_TIMEOUTS: Final = 64
-"""How long a pause is remembered, as a multiple of the configured election timeout.
-
-The period is long so that the election timeout does not shrink again between occasional pauses.
-"""
 
 
 class ElectionTimeout:
@@ -48,8 +44,7 @@ class ElectionTimeout:
         self._worst: Ns = 0
         self._previous_worst: Ns = 0
         self._period_end: Ns = 0
-        self.limit: Ns = election
-        """The current election timeout, which is never less than the configured timeout."""
+        self.limit: Ns = election  # The current timeout. Never less than the configured one.
 
     def note_pause(self, silence: Ns, now: Ns) -> None:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""

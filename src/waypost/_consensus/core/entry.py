@@ -33,38 +33,30 @@ import msgspec
 
 from waypost.errors import CorruptData, Invalid
 
-Ns = int
-"""Monotonic time in nanoseconds, passed in by the caller."""
-Index = int
-"""The position of an entry in the log, starting at 1."""
-Nid = int
-"""A node id. The value 0 means no node.
+Ns = int  # Monotonic time in nanoseconds, passed in by the caller.
+Index = int  # The position of an entry in the log, starting at 1.
 
-Each id is chosen randomly when the node's data directory is created, and is never reused.
-"""
+# A node id, or 0 for no node. Each id is chosen randomly when the node's data directory is created,
+# and is never reused.
+Nid = int
 
 KIND_BATCH = 0
 KIND_SEAL = 1
-KIND_NOOP = 2
-"""The kind of an empty (no-op) entry.
+KIND_NOOP = 2  # A new Raft leader appends this empty entry to commit those of earlier terms.
 
-A new Raft leader appends a no-op entry in order to commit the entries of earlier terms.
-"""
+# The lowest frame kind of the write-ahead log's own records, which are never sent to other nodes.
 LOCAL_KINDS = 0x80
-"""The lowest frame kind that is reserved for local write-ahead log records.
-
-Unlike log entries, these records are never sent to other nodes.
-"""
 
 HEADER_BYTES = 48
-PAYLOAD_BYTES_MAX = 64 << 20
-"""The maximum size of a payload. The limit bounds the memory needed to read a single frame."""
+PAYLOAD_BYTES_MAX = 64 << 20  # Bounds the memory needed to read a single frame.
 
+# The header without its first field, which is the checksum of these bytes.
 _TAIL = struct.Struct("<IIBBHQQQII")
-"""The header without its first field, which is the checksum of these bytes."""
+
 _HEADER = struct.Struct("<IIIBBHQQQII")
+
+# The zero padding of each length. `-length % 8` is the distance to the next multiple of 8.
 _PADS = tuple(bytes(n) for n in range(8))
-"""The zero padding of each length. ``-length % 8`` is the distance to the next multiple of 8."""
 
 
 class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -79,8 +71,7 @@ class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
     node: Nid
 
 
-NO_BALLOT = Ballot(epoch=0, round=0, node=0)
-"""The absence of a ballot. It sorts before every real ballot."""
+NO_BALLOT = Ballot(epoch=0, round=0, node=0)  # Sorts before every real ballot.
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):

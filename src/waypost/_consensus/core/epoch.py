@@ -19,44 +19,37 @@ class Peer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A node's name and the address that other nodes use to connect to the node."""
 
     name: str
-    address: str
-    """The address as ``host:port``. In a single-node cluster, the address may be empty."""
-    key: bytes = b""
-    """The SHA-256 hash of the node's public key, or empty if the cluster has no secret."""
+    address: str  # As host:port. It may be empty in a single-node cluster.
+    key: bytes = b""  # The SHA-256 of the node's public key. Empty if the cluster has no secret.
 
 
 class Proposed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of a Seal entry, which describes the next epoch."""
 
     number: int
-    engine: str
-    """The consensus engine: ``local``, ``raft``, ``paxos`` or ``etcd``."""
+    engine: str  # "local", "raft", "paxos" or "etcd".
     members: dict[Nid, Peer]
-    first_leader: Nid
-    """The node that starts as leader without an election, or 0 if the members must elect a leader.
-    """
-    settings: dict[str, str] = {}
-    """Engine-specific settings, such as the etcd endpoints and key prefix."""
+    first_leader: Nid  # Starts as leader without an election. 0 if the members must elect one.
+    settings: dict[str, str] = {}  # Specific to the engine, such as etcd's endpoints and prefix.
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    # A random id that distinguishes this cluster's log from unrelated or diverged logs. A new id is
+    # generated when an operator forces a new epoch after a loss of quorum.
     lineage: int
-    """A random id that distinguishes this cluster's log from unrelated or diverged logs.
 
-    A new id is generated when an operator forces a new epoch after a loss of quorum.
-    """
     number: int
     engine: str
-    members: dict[Nid, Peer]
-    """The voting nodes (at least one). All other nodes replicate the log as learners."""
-    first: Index
-    """The log index of the first entry in this epoch."""
+    members: dict[Nid, Peer]  # The voting nodes (at least one). All other nodes are learners.
+    first: Index  # The first entry in this epoch.
     first_leader: Nid = 0
+
+    # The ballot of the previous epoch's last entry, or `NO_BALLOT` for the first epoch.
     seal_ballot: Ballot = NO_BALLOT
-    """The ballot of the previous epoch's last entry, or ``NO_BALLOT`` for the first epoch.
-    """
+
+    # The previous epoch's members, from which new ones fetch the log.
     sources: dict[Nid, Peer] = {}
-    """The members of the previous epoch. New members fetch the existing log from these nodes."""
+
     settings: dict[str, str] = {}
 
     @property

@@ -46,20 +46,16 @@ from waypost._consensus.core.messages import Ack
 from waypost._consensus.core.settings import Settings
 from waypost.errors import CorruptData, Invalid, WaypostError
 
+# A request that has not been submitted to the external log within this time is rejected. During an
+# outage, callers therefore get an error instead of blocking until the outage ends.
 TAKEN_WITHIN: Ns = 3_000_000_000
-"""The maximum time that a request may be queued before it is submitted to the external log.
-
-After this time, the request is rejected. During an outage, callers therefore get an error instead
-of blocking until the outage ends.
-"""
 
 
 class ExternalRequest(msgspec.Struct, frozen=True, gc=False):
     """An append or read request for the external log."""
 
     number: int
-    kind: int | None
-    """The kind of entry to append, or None for a read."""
+    kind: int | None  # The kind of entry to append, or None for a read.
     payload: bytes
 
 
@@ -67,8 +63,7 @@ class _PendingRequest(msgspec.Struct, frozen=True, gc=False):
     request_id: RequestId
     is_read: bool
     size: int
-    until: Ns
-    """The time at which the request is rejected unless the adapter has taken it."""
+    until: Ns  # The request is rejected at this time, unless the adapter has taken it.
 
 
 class ExternalRequests:
@@ -80,15 +75,13 @@ class ExternalRequests:
         self._log = log
         self._first = first
         self._settings = settings
-        self.has_space = True
-        """False while the disk is full, so that proposals are refused."""
+        self.has_space = True  # False while the disk is full, so that proposals are refused.
 
         self._last_number = 0
         self._outbox: list[ExternalRequest] = []
         self._pending: dict[int, _PendingRequest] = {}  # Ordered from oldest to newest.
         self._pending_bytes = 0
-        self.opening_number = 0
-        """The number of the pending request for the opening entry, or 0 if there is none."""
+        self.opening_number = 0  # Numbers the pending request for the opening entry. 0 if none.
 
         self.done: list[Done] = []
         self.reads: list[tuple[RequestId, Index]] = []

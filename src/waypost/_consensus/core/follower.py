@@ -108,18 +108,17 @@ class Follower:
         self._state = state
         self.ballot = ballot
         self.leader = leader
-        self.last_contact: Ns = state.now
-        """The time at which the last ``Append`` message from the leader arrived."""
-        self.rest: Ns = 0
-        """The rest that the leader announced in that message."""
-        self.leader_can_commit = True
-        """True until the leader reports that it lacks a quorum, or has probably exited."""
-        self.is_synchronised = False
-        """True if this follower may acknowledge entries.
+        self.last_contact: Ns = state.now  # When the leader's last `Append` arrived.
+        self.rest: Ns = 0  # The rest that the leader announced in that message.
 
-        A Raft follower may do so as soon as it has a leader. A Paxos follower must first receive
-        all entries that were in the leader's log at the time of the election.
-        """
+        # True until the leader reports that it lacks a quorum, or has probably exited.
+        self.leader_can_commit = True
+
+        # Whether this follower may acknowledge entries. A Raft follower may as soon as it has a
+        # leader. A Paxos follower must first receive all entries that were in the leader's log at
+        # the time of the election.
+        self.is_synchronised = False
+
         # The leader has every committed entry. The two logs therefore match at least up to this
         # node's commit index.
         self.verified: Index = state.commit
@@ -131,8 +130,7 @@ class Follower:
         self._is_ack_due = False
         self._is_ack_urgent = False  # If True, the ack does not wait for disk writes.
         self._has_rejected = False  # True from a rejected append until the next matching one.
-        self._hint: Index | None = None
-        """The index from which the leader should retry, or None if no rejection is pending."""
+        self._hint: Index | None = None  # Where the leader should retry, if a rejection is pending.
 
     def on_append(self, message: Append) -> None:
         """Process the heartbeat fields of an ``Append`` message.

@@ -66,12 +66,9 @@ class Journal:
         self.accepted = hard.accepted
         self.suspect = hard.suspect
 
-        self.seq: Seq = 0
-        """The sequence number of the last write returned by ``take``."""
-        self.durable_seq: Seq = 0
-        """The sequence number of the last write that is durable."""
-        self.hard_seq: Seq = 0
-        """The sequence number of the write that contains the latest hard state."""
+        self.seq: Seq = 0  # The last write that `take` returned.
+        self.durable_seq: Seq = 0  # The last write that is durable.
+        self.hard_seq: Seq = 0  # The write that contains the latest hard state.
         self.durable: Index = log.last
         self._written: Index = log.last  # The last index submitted to the disk.
 
@@ -83,8 +80,7 @@ class Journal:
 
         self._pending: deque[_PendingWrite] = deque()
         self._held: deque[_HeldMessage] = deque()
-        self.last_latency: Ns = 0
-        """The duration of the last finished write."""
+        self.last_latency: Ns = 0  # The duration of the last finished write.
 
     @property
     def hard_state_is_durable(self) -> bool:

@@ -24,31 +24,23 @@ from waypost._consensus.core.member_state import MemberState, reached
 from waypost._consensus.core.messages import Ack, Append, Handoff, LogHello, LogHelloAck, ReadAt
 from waypost._consensus.core.reads import ReadRounds
 
+# How often a leader with a full disk tries to hand over, as a multiple of the election timeout.
+# Proposals are rejected during each attempt, so attempts are rare.
 _FULL_DISK_RETRY = 20
-"""How often a leader with a full disk tries to hand over, as a multiple of the election timeout.
 
-Proposals are rejected during each attempt, so attempts are rare.
-"""
+# How many times faster a peer's disk must be before it takes over from a slow leader. On equal
+# disks, one write can take three times as long as another, because it may wait for the previous
+# sync and start a new log segment.
 _FASTER_DISK = 4
-"""How many times faster a peer's disk must be before it takes over from a slow leader.
 
-On equal disks, one write can take three times as long as another, because it may wait for the
-previous sync and start a new log segment.
-"""
-
+# A probe is an `Append` that tests whether a follower's log matches the leader's. Probes usually
+# succeed, so including entries saves a round trip. Their total size is small so that a rejected
+# probe wastes little bandwidth.
 _PROBE_BYTES_MAX = 16 << 10
-"""The maximum total size of the entries in a probe.
 
-A probe is an ``Append`` message that tests whether a follower's log matches the leader's log.
-Probes usually succeed, so including entries saves a round trip. The limit is small so that a
-rejected probe wastes little bandwidth.
-"""
+# How long to wait for a peer to acknowledge a snapshot, as a multiple of the election timeout. The
+# peer needs time to install it, and resending it is expensive, so the wait is long.
 _SNAPSHOT_TIMEOUT = 4
-"""How long to wait for a peer to acknowledge a snapshot, as a multiple of the election timeout.
-
-The peer needs time to install the snapshot, and resending a snapshot is expensive, so the wait is
-long.
-"""
 
 
 class Progress:
@@ -82,35 +74,28 @@ class Progress:
 
     def __init__(self, nid: Nid, next_: Index, now: Ns) -> None:
         self.nid = nid
-        self.match: Index = 0
-        """The index up to which the peer's log is durable and matches the leader's log."""
-        self.next: Index = next_
-        """The index of the next entry to send."""
+        self.match: Index = 0  # Up to here, the peer's log is durable and matches the leader's.
+        self.next: Index = next_  # The next entry to send.
         self.is_probing = True
+
+        # No more entries are sent until the peer responds, or until the next heartbeat.
         self.is_paused = False
-        """True while the leader is waiting for the peer to respond before it sends more entries.
 
-        The next heartbeat resets this flag.
-        """
-        self.is_due = True
-        """True if an append must be sent even when there are no new entries."""
-        self.snapshot_index: Index = 0
-        """The index of the snapshot being sent, or 0 if no transfer is in progress."""
+        self.is_due = True  # An append must be sent even if there are no new entries.
+        self.snapshot_index: Index = 0  # The snapshot being sent, or 0 if there is none.
+
+        # When to resume replication if the peer never acknowledges the snapshot. It is `FOREVER`
+        # while the snapshot is still being sent.
         self.snapshot_deadline: Ns = FOREVER
-        """The time at which to resume replication if the peer never acknowledges the snapshot.
 
-        It is ``FOREVER`` while the snapshot is still being sent.
-        """
         # Each item describes an unacknowledged append as (last index, size in bytes).
         self.window: deque[tuple[Index, int]] = deque()
         self.window_bytes = 0
         self.sent_commit: Index = 0
         self.acked_round = 0
         self.last_contact: Ns = now
-        self.echo: Ns = 0
-        """The peer's timestamp in its latest ack, which the next append sends back to it."""
-        self.disk_latency: Ns = 0
-        """How long a write takes on the peer's disk, according to its latest ack."""
+        self.echo: Ns = 0  # The timestamp in the peer's latest ack. The next append returns it.
+        self.disk_latency: Ns = 0  # How long a write takes on the peer, by its latest ack.
 
     def probe(self, next_: Index) -> None:
         """Start searching backward from ``next_`` for the last entry that both logs share."""
@@ -184,12 +169,10 @@ class LeadershipTransfer:
         self._state = state
         self._ballot = ballot
         self._peers = peers
-        self.target: Nid = 0
-        """The target of the current transfer, or 0 if no transfer is in progress."""
+        self.target: Nid = 0  # 0 if no transfer is in progress.
         self._abandon_at: Ns = 0
         self._has_sent_handoff = False  # True if a Handoff was sent since the last heartbeat.
-        self._full_disk_retry_at: Ns = 0
-        """The earliest time at which a leader with a full disk starts another transfer."""
+        self._full_disk_retry_at: Ns = 0  # With a full disk, no new transfer starts before this.
 
     def start(self, to: Nid) -> None:
         state = self._state
@@ -297,18 +280,15 @@ class Leader:
         self._state = state
         self.ballot = ballot
 
-        self._inherited_last = inherited_last
-        """The last index of the log at the time when this node became the leader."""
+        self._inherited_last = inherited_last  # The log's last index when this node became leader.
+
+        # The index that must be committed before this leader may serve a read. Every entry that an
+        # earlier leader may have committed is at or below it.
         self.read_barrier = read_barrier
-        """The index that must be committed before this leader may serve a read.
 
-        Every entry that an earlier leader may have committed is at or below this index.
-        """
+        # The lowest index that may be committed by counting acks. Raft (section 5.4.2) allows this
+        # only for entries of the leader's own term.
         self._counts_from = counts_from
-        """The lowest index that may be committed by counting acks.
-
-        Raft (section 5.4.2) allows this only for entries of the leader's own term.
-        """
 
         self._peers = {nid: Progress(nid, inherited_last + 1, now) for nid in state.peers}
         self.transfer = LeadershipTransfer(state, ballot, self._peers)

@@ -38,22 +38,16 @@ class Log:
         self, epoch: int, snap: SnapshotMeta, entries: Sequence[Entry], faulty: Sequence[Index]
     ) -> None:
         self._epoch = epoch
-        self._entries: list[Entry] = []
-        """The entries in memory. The entry at an index has the position ``index - base - 1``."""
-        self.faulty: list[Index] = []
-        """The indexes of the damaged entries, in ascending order."""
-        self.seal: Index = 0
-        """The index of the Seal entry that ends this epoch, or 0 if the log has no such entry.
+        self._entries: list[Entry] = []  # The entry at `index` has the position `index - base - 1`.
+        self.faulty: list[Index] = []  # The damaged entries, in ascending order.
 
-        The entry is not necessarily committed.
-        """
-        self.base: Index
-        """The index that immediately precedes the first entry held in memory."""
+        # The Seal entry that ends this epoch, or 0 if the log has none. It may be uncommitted.
+        self.seal: Index = 0
+
+        self.base: Index  # The index just before the first entry in memory.
         self.base_ballot: Ballot
-        self._chain: int
-        """The header checksum of the entry at ``base``."""
-        self.last: Index
-        """The index of the last entry, or ``base`` if the log is empty."""
+        self._chain: int  # The header checksum of the entry at `base`.
+        self.last: Index  # Equals `base` if the log is empty.
 
         self.reset_to(snap)  # Sets the four attributes above.
         self._entries += entries

@@ -93,16 +93,20 @@ class MemberState:
             settings.election, planned=settings.heartbeat - settings.stagger
         )
         self.random = random
+
+        # Returns True once all members are known to understand `Append.rest`.
         self.may_rest = may_rest
-        """Returns True once all members are known to understand ``Append.rest``."""
+
         self.now = now
         self._started = now
         self._echo_shift = int(random() * (1 << 60))  # See ``echo_of``.
 
         self.log = Log(epoch.number, boot.snap, boot.entries, boot.faulty)
         self.journal = Journal(self.log, _in_epoch(boot.hard, epoch))
+
+        # The lowest index that has been repaired in memory but not yet on disk.
         self.first_unwritten_repair: Index = FOREVER
-        """The lowest index that has been repaired in memory but not yet on disk."""
+
         self.snap = boot.snap
         self.applied: Index = boot.snap.index
 
@@ -115,17 +119,16 @@ class MemberState:
             # The log ends before an index that this node recorded as committed, so the disk must
             # have lost entries. See etcd issue 10166.
             self.journal.mark_suspect()
+
+        # The highest index that a quorum is known to have stored. It can lie beyond the Seal entry
+        # that ends the epoch.
         self.commit: Index = min(committed, self.log.last)
-        """The highest log index that a quorum is known to have stored.
 
-        This index can lie beyond the Seal entry that ends the epoch.
-        """
-
+        # The highest ballot that this node has seen. A new election must use a higher one.
         self.seen = self.journal.promised
-        """The highest ballot that this node has seen. A new election must use a higher ballot."""
+
         self.has_space = True
-        self.has_reserve = False
-        """True if proposals still fit in allocated log space although the disk is full."""
+        self.has_reserve = False  # The disk is full, but proposals fit in allocated log space.
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
 

@@ -24,46 +24,36 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     """A request for a vote (Raft) or a promise (Paxos) in ``ballot``."""
 
     ballot: Ballot
-    pre: bool
-    """True for a pre-vote, which does not change the voter's state."""
+    pre: bool  # True for a pre-vote, which does not change the voter's state.
+
+    # Shows how recent the candidate's log is. Raft uses the ballot of the last log entry. Paxos
+    # uses the latest ballot that the candidate has accepted.
     accepted: Ballot
-    """The ballot that shows how recent the candidate's log is.
 
-    Raft uses the ballot of the last log entry. Paxos uses the latest ballot that the candidate has
-    accepted.
-    """
-    last: Index
-    """The last index in the candidate's log."""
+    last: Index  # The last index in the candidate's log.
     commit: Index
-    force: bool = False
-    """True if the election is part of a leadership transfer.
 
-    Voters may then grant their vote even though the current leader is still alive.
-    """
+    # True in a leadership transfer. Voters may then vote although the leader is still alive.
+    force: bool = False
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """The response to ``Prepare``."""
 
-    ballot: Ballot
-    """The requested ballot if the vote was granted, or else the voter's highest promised ballot."""
+    ballot: Ballot  # The requested ballot if the vote was granted, else the highest promised one.
     pre: bool
     ok: bool
-    accepted: Ballot
-    """The ballot that shows how recent the voter's log is. See ``Prepare.accepted``."""
+    accepted: Ballot  # Shows how recent the voter's log is. See `Prepare.accepted`.
     last: Index
-    first: Index = 0
-    """The index at which ``suffix`` starts, or 0 if there is no suffix."""
+    first: Index = 0  # Where `suffix` starts, or 0 if there is no suffix.
+
+    # The encoded entries in the voter's log that follow the candidate's commit index. Only Paxos
+    # uses this field, and only if the voter's log is more recent than the candidate's.
     suffix: tuple[bytes, ...] = ()
-    """The encoded entries in the voter's log that follow the candidate's commit index.
 
-    Only Paxos uses this field, and only if the voter's log is more recent than the candidate's log.
-    """
+    # True if the voter could not include its entries in `suffix`, because they have been compacted,
+    # are unreadable or are too large (Paxos only).
     withheld: bool = False
-    """True if the voter could not include its log entries in ``suffix`` (Paxos only).
-
-    This happens if the entries have been compacted, are unreadable or are too large.
-    """
 
 
 class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
@@ -71,84 +61,68 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
 
     ballot: Ballot
     prev: Index
-    prev_ballot: Ballot
-    """The ballot of the leader's entry at index ``prev``."""
-    frames: tuple[bytes, ...]
-    """The encoded entries."""
+    prev_ballot: Ballot  # The ballot of the leader's entry at `prev`.
+    frames: tuple[bytes, ...]  # The encoded entries.
     commit: Index
+
+    # The number of the leader's latest heartbeat. Once a quorum has acknowledged it, the leader can
+    # serve the reads that arrived before the heartbeat was sent.
     round: int
-    """The sequence number of the leader's latest heartbeat.
 
-    Once a quorum has acknowledged this number, the leader can serve the reads that arrived before
-    the heartbeat was sent.
-    """
+    # The last index in the leader's log when it was elected (Paxos only). A follower acknowledges
+    # no entries until it has replicated the log up to this index.
     base: Index = 0
-    """The last index in the leader's log when the leader was elected (Paxos only).
 
-    A follower does not acknowledge any entries until it has replicated the log up to this index.
-    """
+    # False if the leader cannot reach a quorum. Other members may then start an election.
     connected: bool = True
-    """False if the leader cannot reach a quorum. Other members may then start an election."""
-    age: Ns = 0
-    """How long before sending this message the leader last confirmed its leadership with a quorum.
-    """
+
+    age: Ns = 0  # How long before sending this the leader last had a quorum confirm its leadership.
+
+    # The latest `Ack.sent` that the leader received from this follower. The follower uses it and
+    # `age` to calculate how stale the local state may be.
     echo: Ns = 0
-    """The latest ``Ack.sent`` timestamp that the leader received from this follower.
 
-    The follower uses this timestamp and ``age`` to calculate how stale the local state may be.
-    """
+    # The highest index that this follower has acknowledged in this ballot. A follower that lacks
+    # any entry up to this index has lost data.
     acked: Index = 0
-    """The highest index that this follower has acknowledged in this ballot.
 
-    A follower that lacks any entry up to this index has lost data.
-    """
-    rest: Ns = 0
-    """How much later than usual the next heartbeat may be sent (see ``Settings.rest``)."""
+    rest: Ns = 0  # How much later than usual the next heartbeat may be sent (see `Settings.rest`).
 
 
 class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The response to ``Append``."""
 
-    ballot: Ballot
-    """The higher of the ``Append`` message's ballot and the ballot that the follower has promised.
-    """
+    ballot: Ballot  # The higher of the `Append`'s ballot and the one that the follower promised.
     ok: bool
+
+    # The highest index up to which the follower's on-disk log matches the leader's log. In Paxos,
+    # it is 0 until the follower has all entries up to `Append.base`.
     match: Index
-    """The highest index up to which the follower's on-disk log matches the leader's log.
 
-    In Paxos, the value is 0 until the follower has all entries up to ``Append.base``.
-    """
-    held: Index
-    """The highest index up to which the follower's in-memory log matches the leader's log."""
-    round: int
-    """The latest ``Append.round`` received, or 0 if this ack must not count toward a quorum."""
+    held: Index  # The highest index up to which the follower's in-memory log matches the leader's.
+    round: int  # The latest `Append.round` received, or 0 if this ack must not count for a quorum.
+
+    # If the append was rejected, the highest index at which the two logs may still match. The
+    # leader retries with the entries that follow it.
     hint: Index = 0
-    """The highest index at which the two logs may still match, if the append was rejected.
 
-    The leader retries with the entries that follow this index.
-    """
+    # The ballot of the follower's entry at `hint`. When the leader searches for a common entry, it
+    # skips entries with a higher ballot.
     hint_ballot: Ballot = NO_BALLOT
-    """The ballot of the follower's entry at index ``hint``.
 
-    When the leader searches for a common entry, it skips entries with a higher ballot.
-    """
-    sent: Ns = 0
-    """The time at which the follower sent this ack. The leader returns it in ``Append.echo``."""
-    disk: Ns = 0
-    """How long a write currently takes on the follower's disk."""
+    sent: Ns = 0  # When the follower sent this ack. The leader returns it in `Append.echo`.
+    disk: Ns = 0  # How long a write currently takes on the follower's disk.
+
+    # True if the follower is still writing its promise to disk. Such an ack only shows that the
+    # follower is reachable, so `match` and `round` are 0.
     promising: bool = False
-    """True if the follower is still writing its promise to disk.
-
-    Such an ack only shows that the follower is reachable, so ``match`` and ``round`` are 0.
-    """
 
 
 class Read(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """A follower's request for a read index."""
 
     ballot: Ballot
-    number: int
-    """The number of this request, which the response repeats."""
+    number: int  # The response repeats it.
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
@@ -170,8 +144,7 @@ class LogHello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     """A request for each peer's promised ballot, sent by a member whose disk may have lost data."""
 
     ballot: Ballot
-    nonce: int
-    """A random number. The sender ignores responses that do not repeat it."""
+    nonce: int  # Random. The sender ignores responses that do not repeat it.
 
 
 class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -184,11 +157,9 @@ class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False)
     ballot: Ballot
     nonce: int
     leads: bool
-    last: Index
-    """The last index in the leader's log.
 
-    The recovering member must replicate the log up to this index before it may vote again.
-    """
+    # The leader's last index. The recovering member must replicate up to it before it votes again.
+    last: Index
 
 
 class Repair(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):

@@ -41,15 +41,12 @@ class PendingProposals:
         self._me = me
         self._waiting: deque[WaitingProposal] = deque()
         self._orphans: list[_Orphan] = []
-        self.done: list[Done] = []
-        """The results that the caller has not collected yet."""
-        self.uncommitted_bytes = 0
-        """The total size of the proposals in ``_waiting``."""
-        self.deadline: Ns = FOREVER
-        """The deadline for proposals that were still pending when this node lost leadership.
+        self.done: list[Done] = []  # The results that the caller has not collected yet.
+        self.uncommitted_bytes = 0  # The total size of the proposals in `_waiting`.
 
-        After the deadline, the outcome of these proposals is reported as unknown.
-        """
+        # The deadline for proposals that were still pending when this node lost leadership. After
+        # it, their outcome is reported as unknown.
+        self.deadline: Ns = FOREVER
 
     def refuse(self, request_id: RequestId, hint: Nid) -> None:
         """Reject a proposal that was never added to the log. ``hint`` is the node to retry on."""

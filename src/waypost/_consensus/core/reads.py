@@ -49,14 +49,13 @@ class ReadRounds:
     )
 
     def __init__(self) -> None:
-        self.newest = 0
-        """The number of the latest round that has started."""
-        self.confirmed = 0
-        """The number of the latest round that a quorum has acknowledged."""
+        self.newest = 0  # The latest round that has started.
+        self.confirmed = 0  # The latest round that a quorum has acknowledged.
+
+        # The start of the latest heartbeat round that a quorum acknowledged, or 0 if none.
         self.confirmed_at: Ns = 0
-        """The start time of the latest heartbeat round that a quorum acknowledged, or 0 if none."""
-        self.confirmed_commit: Index = 0
-        """The value that the commit index had at the time ``confirmed_at``."""
+
+        self.confirmed_commit: Index = 0  # The commit index at the time `confirmed_at`.
         self._unconfirmed_rounds: deque[_Round] = deque()  # The rounds after ``confirmed``.
         self._waiting: deque[_WaitingRead] = deque()
 
@@ -125,8 +124,7 @@ class FollowerReads:
         self._number = first_number
         self._in_flight: list[RequestId] = []  # Reads covered by the request in flight.
         self._queued: list[RequestId] = []  # Reads waiting for the next request.
-        self.until: Ns = FOREVER
-        """The time at which the request in flight times out."""
+        self.until: Ns = FOREVER  # When the request in flight times out.
 
     def __len__(self) -> int:
         return len(self._in_flight) + len(self._queued)
@@ -181,12 +179,9 @@ class Freshness:
     __slots__ = ("_applied", "_sample_commit", "_sample_time", "at")
 
     def __init__(self) -> None:
-        self.at: Ns = 0
-        """The latest time at which the state machine was known to be up to date, or 0 if unknown.
-        """
+        self.at: Ns = 0  # When the state machine was last known to be up to date, or 0 if unknown.
         self._applied: Index = 0
-        self._sample_time: Ns = 0
-        """The time of the pending sample, or 0 if no sample is pending."""
+        self._sample_time: Ns = 0  # 0 if no sample is pending.
         self._sample_commit: Index = 0
 
     def offer(self, timestamp: Ns, commit: Index) -> None:

@@ -20,8 +20,7 @@ from waypost._consensus.core.follower import Follower
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import LogHello, LogHelloAck, Repair, Repaired
 
-_REPAIRS_AT_ONCE = 64
-"""The maximum number of entries to repair per request. The limit keeps the messages small."""
+_REPAIRS_AT_ONCE = 64  # Entries per request. The limit keeps the messages small.
 
 
 class DiskRepair:
@@ -29,14 +28,17 @@ class DiskRepair:
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
+
+        # Peers repeat this number, so that responses to an earlier repair are ignored.
         self._nonce = int(state.random() * (1 << 52))
-        """A random number that peers repeat, so that responses to an earlier repair are ignored."""
+
+        # The highest promised ballot that each peer reported.
         self._responses: dict[Nid, Ballot] = {}
-        """The highest promised ballot that each peer has reported."""
+
+        # The response of the newest leader. This node must catch up to its `last` index.
         self._leader_ack: LogHelloAck | None = None
-        """The response of the newest leader. This node must catch up to its ``last`` index."""
-        self.at: Ns = state.now if self._is_needed else FOREVER
-        """The time at which to send the next repair requests."""
+
+        self.at: Ns = state.now if self._is_needed else FOREVER  # When to send the next requests.
 
     @property
     def _is_needed(self) -> bool:

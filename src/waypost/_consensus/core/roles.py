@@ -47,15 +47,16 @@ class Campaign:
     def __init__(self, ballot: Ballot, commit: Index, began: Ns, *, is_pre: bool) -> None:
         self.ballot = ballot
         self.began = began
-        self.commit = commit
-        """The candidate's commit index when the election started.
 
-        In Paxos, voters attach their entries after this index to their promises.
-        """
+        # The candidate's commit index when the election started. In Paxos, voters attach their
+        # entries after this index to their promises.
+        self.commit = commit
+
         self.is_pre = is_pre
         self.promises: dict[Nid, Promise] = {}
+
+        # The election that timed out before this pre-vote. Late promises can still win it.
         self.overdue: Campaign | None = None
-        """The election that timed out before this pre-vote. Late promises can still win it."""
 
     def is_granted_by(self, promise: Promise) -> bool:
         """Return True if the response grants a vote, and belongs to this election."""
@@ -84,8 +85,9 @@ class ElectionTimer:
 
     def __init__(self, state: MemberState) -> None:
         self._state = state
+
+        # Until then, the peers are probably still writing their promises to disk.
         self._peers_write_until: Ns = 0
-        """The time until which the peers are probably still writing their promises to disk."""
 
         # If no leader has been promised in this epoch, there is no need to wait for its heartbeat.
         election = state.settings.election
@@ -193,10 +195,8 @@ class Roles(ABC):
         self._follower = Follower(state, state.journal.promised, leader=0)
         self._repair = DiskRepair(state)
         self._election_timer = ElectionTimer(state)
-        self._reported_commit: Index = 0
-        """The commit index in the last output (``Ready``) for the driver."""
-        self._status_is_due = True
-        """True if the next output for the driver must include the status."""
+        self._reported_commit: Index = 0  # The commit index in the last `Ready`.
+        self._status_is_due = True  # The next `Ready` must include the status.
 
         # The node designated as the first leader may skip the election only if the epoch has no
         # entries yet. If there are entries, the epoch has already had a leader.

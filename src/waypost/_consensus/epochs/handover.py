@@ -40,22 +40,15 @@ from waypost._consensus.epochs.pending_requests import PendingRequests
 from waypost._consensus.epochs.step import Outbox
 from waypost.errors import ProtocolViolation
 
+# How long to wait for the Seal after a peer has announced the next epoch. The node cannot join that
+# epoch while it is waiting, so the timeout is short.
 SEAL_TIMEOUT: Ns = 300_000_000
-"""How long to wait for the Seal after a peer has announced the next epoch.
 
-The node cannot join the next epoch while it is waiting, so the timeout is short.
-"""
-
+# The delay before an announcement is first repeated. A lost one can stall writes, so it is short.
 FIRST_WAIT: Ns = 50_000_000
-"""The delay before an announcement is first repeated.
 
-A lost announcement can stall writes, so the delay is short.
-"""
+# The longest delay between repetitions. Backing off limits the traffic to nodes that are down.
 LAST_WAIT: Ns = 2_000_000_000
-"""The maximum delay between repeated announcements.
-
-Backing off to this delay limits the traffic sent to nodes that are down.
-"""
 
 
 class SealWait:
@@ -67,8 +60,9 @@ class SealWait:
     """
 
     def __init__(self) -> None:
+        # Announced by a peer. None unless the node is waiting.
         self.next_epoch: Epoch | None = None
-        """The epoch that a peer has announced, or None if the node is not waiting."""
+
         self.deadline: Ns = FOREVER
 
     def wait(self, now: Ns, next_epoch: Epoch) -> None:
@@ -346,8 +340,9 @@ class EpochExchange:
         self._known = known
         self._handover = handover
         self._outbox = outbox
+
+        # The schedule on which a new epoch is sent to the peers without being requested.
         self.announcement = Announcement()
-        """The schedule on which a new epoch is sent to the peers without being requested."""
 
     def greet(self, nid: Nid) -> None:
         """Send the newest epoch to a newly connected peer, or request it if none is known."""

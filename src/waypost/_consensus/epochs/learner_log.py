@@ -16,8 +16,7 @@ from waypost.errors import CorruptData
 
 class _WriteInFlight(NamedTuple):
     seq: Seq
-    last: Index
-    """The last index of the log after this write."""
+    last: Index  # The last index of the log after this write.
 
 
 class LearnerWrites:

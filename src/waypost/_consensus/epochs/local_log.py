@@ -38,11 +38,8 @@ from waypost._consensus.epochs.pending_requests import OPENING_ENTRY, PendingReq
 from waypost._consensus.epochs.step import Outbox, Step
 from waypost.errors import ProtocolViolation
 
+# The last argument is True if the node may become the first leader without an election.
 MakeCore = Callable[[Epoch, Boot, bool], Core]
-"""A function that creates the consensus core for an epoch.
-
-The last argument is True if the node may become the first leader without an election.
-"""
 
 
 class KnownEpochs:
@@ -56,12 +53,9 @@ class KnownEpochs:
         """Begin with the epochs recorded on disk. ``coming`` is ignored unless it is newer."""
         self._me = me
         self.lineage = lineage
-        self.started = started
-        """The epoch in which this node participates, as a member or a learner."""
-        self.coming: Epoch | None = None
-        """The epoch that this node will start after it has fetched all earlier entries, or None."""
-        self.newest_released = 0
-        """The number of the newest epoch that is known to be released."""
+        self.started = started  # This node takes part in it, as a member or a learner.
+        self.coming: Epoch | None = None  # Starts once this node has fetched all earlier entries.
+        self.newest_released = 0  # The number of the newest epoch that is known to be released.
         for epoch in (started, coming):
             if epoch is not None:
                 self.validate_lineage(epoch)
@@ -110,9 +104,9 @@ class Envelopes:
 
     def __init__(self, known: KnownEpochs) -> None:
         self._known = known
+
+        # The members that have sent a message in the current epoch. `LocalLog` updates the set.
         self.active_members: set[Nid] = set()
-        """The members that have sent a message in the current epoch. ``LocalLog`` updates the
-        set."""
 
     def wrap(self, messages: Sequence[tuple[Nid, CoreMessage]]) -> tuple[tuple[Nid, InEpoch], ...]:
         epoch = self._known.started
@@ -147,19 +141,19 @@ class LocalLog:
         self._has_space = True  # This is kept so that a new core can be told about a full disk.
         self.now: Ns = 0
 
-        self.snap = boot.snap
-        """The latest snapshot. The log continues after it."""
-        self.hard = boot.hard
-        """The hard state (ballots and commit index) as of the latest write."""
+        self.snap = boot.snap  # The latest snapshot. The log continues after it.
+        self.hard = boot.hard  # The ballots and the commit index as of the latest write.
         self.commit: Index = boot.snap.index
         self.delivered: Index = applied
         self.applied: Index = applied
+
+        # The epoch that a delivered Seal describes, until `Handover` moves the node to it.
         self.epoch_after_seal: Epoch | None = None
-        """The epoch that a delivered Seal describes, until ``Handover`` moves the node to it."""
 
         self.core: Core | None = None
+
+        # Each core numbers its disk writes from 1. Adding this gives the driver's numbers.
         self._writes_before_core: Seq = 0
-        """Each core numbers its disk writes from 1. Adding this gives the driver's numbers."""
 
         self.learner_log: LearnerLog | None = None
         self._learner_writes = LearnerWrites(durable=boot.snap.index + len(boot.entries))

@@ -17,8 +17,7 @@ from waypost._consensus.core.entry import Index, Nid, Ns
 from waypost._consensus.core.epoch import Epoch
 from waypost._consensus.core.messages import CoreMessage
 
-UNKNOWN_AGE: Ns = -1
-"""The ``Fetched.age`` of a sender that has never been known to be up to date."""
+UNKNOWN_AGE: Ns = -1  # The `Fetched.age` of a sender that was never known to be up to date.
 
 
 class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
@@ -26,23 +25,20 @@ class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
     lineage: int
     message: CoreMessage
-    epoch: Epoch | None = None
-    """The definition of the epoch, or None if the recipient is already active in this epoch.
 
-    With this field, a recipient that has not seen the epoch yet can join it and handle the message
-    without an extra round trip.
-    """
+    # None if the recipient is already active in this epoch. Otherwise, the definition lets it join
+    # the epoch and handle the message without an extra round trip.
+    epoch: Epoch | None = None
 
 
 class EpochKnown(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """An announcement of the sender's newest epoch."""
 
     epoch: Epoch
-    released: bool
-    """True if the epoch has a committed entry.
 
-    This implies that a quorum of the epoch's members has all entries from earlier epochs.
-    """
+    # True if the epoch has a committed entry. This implies that a quorum of the epoch's members has
+    # all entries from earlier epochs.
+    released: bool
 
 
 class EpochRequest(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
@@ -59,38 +55,30 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """A long-poll request for the committed entries after ``commit``."""
 
     lineage: int
-    number: int
-    """The number of the sender's newest epoch."""
+    number: int  # The number of the sender's newest epoch.
     commit: Index
-    sent: Ns
-    """The sender's timestamp, which the response echoes back unchanged."""
+    sent: Ns  # The sender's timestamp, which the response echoes unchanged.
+
+    # True if the sender may have been a voting member before. A former member is not allowed to
+    # rejoin with the same node id.
     has_voted: bool
-    """True if the sender may have been a voting member before.
 
-    A former member is not allowed to rejoin with the same node id.
-    """
+    # The epoch that the sender is waiting to start, if any. This notifies a recipient that is still
+    # in the previous epoch of the change.
     epoch: Epoch | None = None
-    """The epoch that the sender is waiting to start, if any.
-
-    If the recipient is still in the previous epoch, this field notifies it of the epoch change.
-    """
 
 
 class Fetched(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """The response to ``Fetch``, with the committed entries after index ``after``, if any."""
 
     lineage: int
-    number: int
-    """The number of the sender's newest epoch."""
+    number: int  # The number of the sender's newest epoch.
     after: Index
     frames: tuple[bytes, ...]
-    commit: Index
-    """The last index that the sender has delivered to its own state machine."""
+    commit: Index  # The last index that the sender has delivered to its own state machine.
     leader: Nid
-    echo: Ns
-    """The ``sent`` timestamp of the latest ``Fetch`` request, copied unchanged."""
-    age: Ns
-    """The maximum age of the ``commit`` value when this message was sent, or ``UNKNOWN_AGE``."""
+    echo: Ns  # The latest `Fetch.sent`, unchanged.
+    age: Ns  # The maximum age of `commit` when this message was sent, or `UNKNOWN_AGE`.
     released: bool
 
 
@@ -98,8 +86,7 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=F
     """A learner's request for a read index. Several reads may share one request."""
 
     lineage: int
-    number: int
-    """The number of this request, which the response repeats."""
+    number: int  # The response repeats it.
 
 
 class IndexAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):

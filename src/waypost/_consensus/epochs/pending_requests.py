@@ -14,28 +14,22 @@ from waypost._consensus.core.contract import FOREVER, Core, Done, Index, Nid, Ns
 from waypost._consensus.epochs.peer_messages import IndexAt, ReadIndexRequest
 from waypost._consensus.epochs.step import Outbox
 
+# Limits the batches that are queued during an epoch change. The value equals the default limit for
+# uncommitted entries, so that the next epoch can accept all of them.
 HELD_BYTES_MAX = 16 << 20
-"""The maximum total size of the batches that are queued during an epoch change.
 
-The value equals the default limit for uncommitted entries, so that the next epoch can accept all
-queued batches.
-"""
-OPENING_ENTRY: RequestId = -1
-"""The request id of the empty entry that a leader appends at the start of an epoch."""
+OPENING_ENTRY: RequestId = -1  # The empty entry that a leader appends at the start of an epoch.
+
+# For reads that this node confirms on behalf of learners. The value is large enough to never
+# collide with the ids of local requests.
 _FIRST_LEARNER_READ_ID: RequestId = 1 << 62
-"""The first request id for reads that this node confirms on behalf of learners.
 
-The value is large enough to never collide with the ids of local requests.
-"""
-_REJECTED: Index = 0
-"""The read index that tells a learner that its request was rejected."""
+_REJECTED: Index = 0  # The read index that tells a learner that its request was rejected.
 
+# The timeout of a read index request, as a multiple of the election timeout. The response takes two
+# round trips, which can exceed an election timeout on slow links. A leader that has lost its quorum
+# rejects pending reads sooner, so the timeout only covers lost messages.
 TIMEOUT_ELECTIONS = 5
-"""The timeout of a read index request, as a multiple of the election timeout.
-
-The response takes two round trips, which can exceed an election timeout on slow links. A leader
-that has lost its quorum rejects pending reads sooner, so the timeout only covers lost messages.
-"""
 
 
 class PendingRequests:

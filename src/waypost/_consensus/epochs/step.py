@@ -25,12 +25,9 @@ from waypost._consensus.core.contract import (
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.epochs.peer_messages import InEpoch, PeerMessage
 
+# Up to this size, the driver applies a step's entries before it sends its messages, so that clients
+# get their responses sooner. The limit is small so that the messages are barely delayed.
 RESPOND_FIRST_BYTES: Final = 4 << 10
-"""The size limit up to which the driver applies a step's entries before sending its messages.
-
-Applying the entries first lets clients get their responses sooner. The limit is small so that the
-messages to peers are barely delayed.
-"""
 
 
 class MemberStatus(msgspec.Struct, frozen=True, gc=False):
@@ -39,57 +36,49 @@ class MemberStatus(msgspec.Struct, frozen=True, gc=False):
     role: Role
     ballot: Ballot
     leader: Nid
-    epoch: Epoch
-    """The newest known epoch. Its number is 0 if no epoch is known."""
-    started: bool
-    """True if this node has started ``epoch``. False while it is still fetching earlier entries."""
+    epoch: Epoch  # The newest known epoch. Its number is 0 if no epoch is known.
+    started: bool  # False while this node is still fetching the entries before `epoch`.
     released: bool
     last: Index
     durable: Index
     commit: Index
     applied: Index
-    fresh: Ns
-    """The latest local time at which this node's state was known to be up to date.
 
-    The value is ``FOREVER`` if the state is always up to date, and 0 if the state has never been
-    confirmed.
-    """
-    matches: tuple[tuple[Nid, Index], ...]
-    """The last known log index of each other member and learner."""
-    peers: dict[Nid, Peer]
-    """The nodes to which this node opens connections, with their addresses."""
+    # The latest local time at which this node's state was known to be up to date. It is `FOREVER`
+    # if the state is always up to date, and 0 if it has never been confirmed.
+    fresh: Ns
+
+    matches: tuple[tuple[Nid, Index], ...]  # The last known index of each other member and learner.
+    peers: dict[Nid, Peer]  # The nodes to which this node opens connections.
 
 
 class Step(msgspec.Struct, frozen=True, gc=False):
     """One unit of work for the driver, such as messages to send and entries to apply."""
 
+    # The (recipient, message) pairs that the driver may send immediately. The protocol tolerates
+    # messages being reordered, duplicated or dropped.
     send: tuple[tuple[Nid, PeerMessage], ...] = ()
-    """The messages that the driver may send immediately, as (recipient, message) pairs.
 
-    The protocol tolerates messages being reordered, duplicated or dropped.
-    """
-    write: Write | None = None
-    """The next disk write, if any. Writes are numbered consecutively, starting at 1 on startup."""
+    write: Write | None = None  # Disk writes are numbered consecutively, from 1 at each startup.
+
+    # Newly committed entries. If there are any, the driver applies them in order and then calls
+    # `applied`.
     entries: tuple[Entry, ...] = ()
-    """Newly committed entries.
 
-    If there are any, the driver applies them in order and then calls ``applied``.
-    """
-    done: tuple[Done, ...] = ()
-    """The results of proposals. The entry of each committed proposal is in ``entries``."""
+    done: tuple[Done, ...] = ()  # The results of proposals. The committed ones are in `entries`.
+
+    # Reads that may be served once this step's entries have been applied.
     reads: tuple[tuple[RequestId, Index], ...] = ()
-    """Reads that may be served once this step's entries have been applied."""
-    reads_failed: tuple[RequestId, ...] = ()
-    send_snapshot: tuple[tuple[Nid, Index], ...] = ()
-    """The snapshot transfers to start, as (recipient, snapshot index) pairs.
 
-    The driver calls ``snapshot_sent`` when a transfer ends.
-    """
+    reads_failed: tuple[RequestId, ...] = ()
+
+    # The transfers to start, as (recipient, snapshot index) pairs. The driver calls `snapshot_sent`
+    # when one ends.
+    send_snapshot: tuple[tuple[Nid, Index], ...] = ()
+
     restore: SnapshotMeta | None = None
-    status: MemberStatus | None = None
-    """The new status, or None if it is unchanged or only the log indexes have advanced."""
-    retired: bool = False
-    """True if this node has been removed from the cluster and can now shut down safely."""
+    status: MemberStatus | None = None  # None if unchanged, or if only the log indexes advanced.
+    retired: bool = False  # This node has been removed from the cluster and can shut down safely.
 
     @property
     def responds_first(self) -> bool:
@@ -106,8 +95,7 @@ class Outbox:
     """The output that a member has produced but its driver has not collected yet."""
 
     def __init__(self) -> None:
-        self.seq: Seq = 0
-        """The sequence number of the last write."""
+        self.seq: Seq = 0  # The last write.
         self.durable_seq: Seq = 0
 
         # The output that ``take_remaining`` returns in one step, after all queued steps

@@ -18,11 +18,8 @@ from waypost._consensus.storage.records import (
 )
 from waypost._consensus.storage.replay import UNKNOWN_CHECKSUM, ReplayedLog
 
+# The approximate size of each batch when a segment is copied at startup, which bounds each write.
 _BATCH_BYTES = 4 << 20
-"""The approximate size of each batch when a segment is copied at startup.
-
-Splitting the copy into batches bounds the size of each write.
-"""
 
 
 class StoredBatch(msgspec.Struct, frozen=True, gc=False):
@@ -30,8 +27,7 @@ class StoredBatch(msgspec.Struct, frozen=True, gc=False):
 
     frames: list[bytes]
     body_bytes: int
-    last: Index
-    """The last index of the log after this batch."""
+    last: Index  # The last index of the log after this batch.
     notes: int
 
     @property
@@ -97,13 +93,11 @@ class LogState(msgspec.Struct, gc=False):
     """The state of the log after a batch. A new segment file starts by repeating this state."""
 
     last: Index
-    last_checksum: int
-    """The header checksum of that entry, or ``UNKNOWN_CHECKSUM``."""
+    last_checksum: int  # The header checksum of that entry, or `UNKNOWN_CHECKSUM`.
     hard: HardState
     snapshot: SnapshotMeta
     epoch: Epoch | None
-    pending_epoch: Epoch | None
-    """A newer epoch that the node knows of, but has not started yet."""
+    pending_epoch: Epoch | None  # A newer epoch that the node knows of, but has not started yet.
 
     def advance(self, writes: Sequence[Write], applied: Index) -> StoredBatch:
         """Apply ``writes`` to this state, and return the batch that stores them.

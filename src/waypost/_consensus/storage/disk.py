@@ -34,16 +34,16 @@ from waypost._base.os.files import (
 from waypost.errors import Invalid
 
 LOCK_NAME = "lock"
+
+# The errors of a file system that is out of space or inodes, or that is mounted read-only.
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
-"""The errors of a file system that is out of space or inodes, or that is mounted read-only."""
+
 _BUFFERS_MAX = 1024  # The buffer limit of one pwritev call (IOV_MAX on Linux and macOS).
 _ZEROS = bytes(1 << 20)
-_RESERVE = 16
-"""The number of file descriptors reserved for storage.
 
-Without a reserve, client connections could use up all descriptors. A small number is enough,
-because only a few storage files are open at a time.
-"""
+# File descriptors reserved for storage, because client connections could use up all the others.
+# Only a few storage files are open at a time, so a small number is enough.
+_RESERVE = 16
 
 
 class Disk(Protocol):
@@ -113,8 +113,9 @@ class RealDisk:
             os.close(self._dir)
             raise
 
+        # Spare descriptors, which `_with_a_file` closes if the process has no others left.
         self._reserve: list[File] = []
-        """Spare descriptors, which ``_with_a_file`` closes if the process has no others left."""
+
         self._keep_reserve()
 
     def _keep_reserve(self) -> None:

@@ -41,13 +41,11 @@ from waypost._consensus.core.entry import (
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost.errors import unsupported_format
 
+# The smallest sector size of common disks, in bytes. A crash can interrupt a write at any sector
+# boundary, so batches are aligned to this size.
 SECTOR = 512
-"""The smallest sector size of common disks, in bytes.
 
-A crash can interrupt a write at any sector boundary, so batches are aligned to this size.
-"""
-BODY_START = 2 * SECTOR
-"""The offset of the first batch in a segment."""
+BODY_START = 2 * SECTOR  # The offset of the first batch in a segment.
 BATCH_HEADER_BYTES = 56
 
 # The kinds of notes. Log entries use the kinds below ``LOCAL_KINDS``.
@@ -58,29 +56,25 @@ KIND_HOLE = LOCAL_KINDS + 3
 KIND_EPOCH = LOCAL_KINDS + 4
 KIND_LEFT = LOCAL_KINDS + 5
 
-_SUSPECT = 1
-"""The flag in a hard state frame that stores ``HardState.suspect``."""
+_SUSPECT = 1  # The flag in a hard state frame that stores `HardState.suspect`.
 
 FILLER = memoryview(b"\xa5" * SECTOR)
 _FILLER_BYTES = bytes(FILLER)
 
 _BATCH_MAGIC = 0x48425057  # The ASCII bytes "WPBH" in little-endian order.
-_BATCH = struct.Struct("<IIQQIIQQII")
-"""The layout of a batch header. ``batch_at`` lists the fields in order."""
-_BATCH_TAIL = struct.Struct("<QQIIQQII")
-"""The fields of a batch header after its magic number and its checksum."""
-_TAIL_START = _BATCH.size - _BATCH_TAIL.size
-"""The offset of these fields within the header. The checksum covers only them."""
-_FRAME_ALIGNMENT = 8
-"""Every frame starts at a multiple of this number of bytes."""
+_BATCH = struct.Struct("<IIQQIIQQII")  # A batch header. `batch_at` lists the fields in order.
+_BATCH_TAIL = struct.Struct("<QQIIQQII")  # The fields after its magic number and checksum.
+_TAIL_START = _BATCH.size - _BATCH_TAIL.size  # The checksum covers only the tail.
+_FRAME_ALIGNMENT = 8  # Every frame starts at a multiple of this number of bytes.
+
+# The payload of a hard state frame: the accepted ballot and four unused bytes.
 _ACCEPTED = struct.Struct("<QQII")
-"""The payload of a hard state frame: the accepted ballot and four unused bytes."""
 
-VERSION = 3
-"""The version of the log format. Lower numbers belong to builds that were never released."""
+VERSION = 3  # Of the log format. Lower numbers belong to builds that were never released.
 
+# One copy of the header. `encode_head` lists the fields in order.
 _HEAD = struct.Struct("<8sIQQQIQIQQIQQIQBQQQIBIQQQQ")
-"""The layout of one copy of the header. ``encode_head`` lists the fields in order."""
+
 _HEAD_MAGIC = b"WAYPOST\n"
 
 
@@ -88,17 +82,12 @@ class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     offset: int
     body_bytes: int
     frames: int
-    """The number of frames in the batch."""
-    durable_end: int
-    """The offset up to which the segment had been synced to disk when this batch was written."""
-    last: Index
-    """The last index of the log after this batch."""
+    durable_end: int  # The offset up to which the segment was synced when this batch was written.
+    last: Index  # The last index of the log after this batch.
     frames_crc: int
-    notes: int
-    """The number of notes (frames other than log entries) in the segment so far.
 
-    The count includes this batch.
-    """
+    # Counts the frames other than log entries in the segment, up to and with this batch.
+    notes: int
 
     @property
     def body(self) -> int:
@@ -369,28 +358,23 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
 
     cluster: int
     node: int
-    number: int
-    """The segment's sequence number, which increases with every new segment."""
-    segment: int
-    """A random id that is repeated in every batch header of this segment.
+    number: int  # Increases with every new segment.
 
-    Recovery checks the id, so that leftover data from another file is not mistaken for a batch.
-    """
-    first: Index
-    """The index that follows the last entry of the previous segment."""
-    chain: int
-    """The header checksum of the last entry before this segment, or 0 if unknown."""
+    # A random id that every batch header of this segment repeats. Recovery checks it, so that
+    # leftover data from another file is not mistaken for a batch.
+    segment: int
+
+    first: Index  # The index that follows the last entry of the previous segment.
+    chain: int  # The header checksum of the last entry before this segment, or 0 if unknown.
     hard: HardState
-    snap: SnapshotMeta
-    """The newest snapshot that was recorded before this segment."""
-    previous: int
-    """The number of the previous segment, or 0 if the log starts with this segment."""
-    previous_end: int
-    """The number of durable bytes in the previous segment."""
+    snap: SnapshotMeta  # The newest snapshot that was recorded before this segment.
+    previous: int  # The number of the previous segment, or 0 if the log starts with this one.
+    previous_end: int  # The number of durable bytes in the previous segment.
+
+    # The number of bytes that had been synced when the temporary file was renamed.
     durable_end: int
-    """The number of bytes that had been synced when the temporary segment file was renamed."""
-    size: int
-    """The preallocated size of the file."""
+
+    size: int  # The preallocated size of the file.
 
 
 def encode_head(head: SegmentHead) -> bytes:

@@ -47,8 +47,7 @@ class Segment(msgspec.Struct, frozen=True):
     head: SegmentHead
     data: bytes
     end: int | None
-    size: int = 0
-    """The size of the file, including the trailing zeros."""
+    size: int = 0  # The size of the file, including the trailing zeros.
 
     @property
     def is_truncated(self) -> bool:

@@ -44,8 +44,7 @@ from waypost._consensus.storage.records import (
     Truncate,
 )
 
-UNKNOWN_CHECKSUM = 0
-"""The value that stands for the checksum of an entry that is unreadable or not in the log."""
+UNKNOWN_CHECKSUM = 0  # For an entry that is unreadable or not in the log.
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -61,34 +60,34 @@ class ReplayedLog:
     """The entries of the log, the latest value of each note, and the damage found."""
 
     def __init__(self) -> None:
-        self.first: Index = 1
-        """The index of the first item in ``entries``."""
+        self.first: Index = 1  # The index of the first item in `entries`.
         self.entries: list[Entry] = []
         self._checksum_before_first = UNKNOWN_CHECKSUM
 
         # The latest value of each note
         self.hard = HardState()
         self.snapshot = NO_SNAPSHOT
-        self.epoch: Epoch | None = None
-        """The latest epoch that the node has started."""
-        self.announced_epoch: Epoch | None = None
-        """The latest epoch that the node has recorded before it could start that epoch."""
+        self.epoch: Epoch | None = None  # The latest epoch that the node has started.
+        self.announced_epoch: Epoch | None = None  # The latest one recorded before it could start.
 
         # The damage
-        self.faulty: dict[Index, Damage] = {}
-        """The indexes of the entries that are unreadable or untrustworthy, with the cause."""
+        self.faulty: dict[Index, Damage] = {}  # The unreadable or untrustworthy entries.
+
+        # Damage that may have caused votes or acknowledged writes to be lost.
         self.suspicion: Damage | None = None
-        """The damage that may have caused votes or acknowledged writes to be lost, or None."""
-        self.warnings: list[Damage] = []
-        """The anomalies to show to the operator, including those that caused no data loss."""
+
+        self.warnings: list[Damage] = []  # For the operator, including anomalies that lost no data.
 
         # The facts that the node needs in order to copy or continue the newest segment at startup
+
+        # The lowest index that the newest segment has written or removed.
         self.first_changed: Index = 1
-        """The lowest index that the newest segment has written or removed."""
+
+        # True if the newest segment discards all entries of the older segments.
         self.discards_older_segments = False
-        """True if the newest segment discards all entries of the older segments."""
+
+        # The newest segment's last batch, or None if there is no readable one.
         self.last_batch: BatchHeader | None = None
-        """The header of the newest segment's last batch, or None if there is no readable one."""
 
     @property
     def last(self) -> Index:
@@ -161,10 +160,8 @@ class _DoubtfulNote:
     """The reasons why the latest note of one kind may not have been read."""
 
     def __init__(self) -> None:
-        self.gap: Damage | None = None
-        """The location of unreadable bytes that may have contained such a note."""
-        self.corrupt: Damage | None = None
-        """The location of a note that was found but cannot be decoded."""
+        self.gap: Damage | None = None  # Unreadable bytes that may have contained such a note.
+        self.corrupt: Damage | None = None  # A note that was found but cannot be decoded.
 
     @property
     def damage(self) -> Damage | None:

@@ -47,21 +47,19 @@ from waypost._consensus.storage.records import (
 from waypost._consensus.storage.recovery import Segment
 from waypost.errors import Invalid, ReadOnly, StorageFailed
 
+# The name prefix of an empty file that names the newest segment. Without this file, a log that
+# lacks its newest segment would look like a shorter, intact log.
 NEWEST = "newest-"
-"""The name prefix of an empty file that names the newest segment.
 
-Without this file, a log that lacks its newest segment would look like a shorter, intact log.
-"""
 _SEGMENT = re.compile(r"wal-[0-9a-f]{16}\.log")
 _ZERO_CHUNK = bytes(1 << 17)  # Chunks that fit in the CPU cache are compared twice as fast.
 
 _ZEROS = memoryview(bytes(1 << 20))
 _NO_FILE: File = -1
-_SMALL_BYTES = 64 << 10
-"""The free space in a small segment, which is used if the disk is nearly full at startup.
 
-A small segment only exists to let the node start and vote, so room for a few writes is enough.
-"""
+# The free space in a small segment, which is used if the disk is nearly full at startup. It only
+# exists to let the node start and vote, so room for a few writes is enough.
+_SMALL_BYTES = 64 << 10
 
 
 def segment_name(number: int) -> str:
@@ -145,8 +143,7 @@ class LogPosition(msgspec.Struct, frozen=True, gc=False):
     """The state of the log at the start of a segment, which the segment's header stores."""
 
     first: Index
-    previous_checksum: int
-    """The header checksum of the entry before ``first``, or 0 if it is unknown."""
+    previous_checksum: int  # The header checksum of the entry before `first`, or 0 if unknown.
     hard: HardState
     snapshot: SnapshotMeta
 
@@ -155,8 +152,7 @@ class Predecessor(msgspec.Struct, frozen=True, gc=False):
     """A segment header's link to the segment before it, which recovery follows backward."""
 
     number: int
-    end: int
-    """The offset at which the data of that segment ends."""
+    end: int  # The offset at which the data of that segment ends.
 
 
 NO_PREDECESSOR = Predecessor(number=0, end=0)
@@ -200,18 +196,15 @@ class Segments:
         self._spare: _Spare | None = None
         self._preparing = threading.Lock()  # Guards ``_spare``.
         self.sealed: list[tuple[str, SegmentHead]] = []  # Ordered from oldest to newest.
-        self.newest_marker = ""
-        """The name of the ``NEWEST`` file, or "" if there is none."""
+        self.newest_marker = ""  # The name of the `NEWEST` file, or "" if there is none.
 
         # The active segment
         self.name = ""
         self._head: SegmentHead  # This is set once there is an active segment.
         self._file: File = _NO_FILE
-        self._notes = 0
-        """The number of notes so far.
 
-        Each batch header stores this count, so that recovery can tell whether one was lost.
-        """
+        # Each batch header stores this count, so that recovery can tell whether a note was lost.
+        self._notes = 0
 
         # The offsets in the module docstring's diagram
         self._recorded_end = BODY_START

@@ -32,37 +32,23 @@ from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
-RETAINED_SNAPSHOTS = 2
-"""The number of snapshots to keep on disk.
-
-The older snapshot serves as a fallback in case the newer snapshot is damaged.
-"""
-CHUNK_BYTES_MAX = 64 << 20
-"""The maximum size of a snapshot chunk.
-
-The limit prevents a corrupt length field from causing a huge memory allocation.
-"""
+RETAINED_SNAPSHOTS = 2  # The older one is a fallback in case the newer one is damaged.
+CHUNK_BYTES_MAX = 64 << 20  # Keeps a corrupt length field from causing a huge allocation.
 VERSION = 2
 
 _MAGIC = b"WPSNAP\r\n"
 _HEADER = struct.Struct("<8sIIQIIQQQIIII")
-_HEADER_CRC = slice(12, 16)
-"""The position of the checksum in the header, after the magic and the version."""
+_HEADER_CRC = slice(12, 16)  # The checksum follows the magic and the version.
 _CHUNK = struct.Struct("<II")
 _FOOTER = struct.Struct("<IIQQ32s")
-_SYNC_EVERY_BYTES = 8 << 20
-"""The number of bytes written between syncs of a snapshot file.
-
-Syncing in small steps prevents one large sync from delaying log writes.
-"""
+_SYNC_EVERY_BYTES = 8 << 20  # Small steps prevent one large sync from delaying log writes.
 
 
 class StoredSnapshot(msgspec.Struct, frozen=True):
     """A complete snapshot."""
 
     snap: SnapshotMeta
-    epoch: Epoch
-    """The newest epoch known when the snapshot was taken."""
+    epoch: Epoch  # The newest epoch known when the snapshot was taken.
     chunks: Iterator[bytes]
 
 
@@ -71,8 +57,7 @@ class _Head(msgspec.Struct, frozen=True, gc=False):
 
     snap: SnapshotMeta
     epoch: Epoch | None
-    end: int
-    """The offset of the first chunk."""
+    end: int  # The offset of the first chunk.
     cluster: int
     node: Nid
 
@@ -81,8 +66,7 @@ class SnapshotStore:
     """A node's snapshot files, stored in the same directory as its log."""
 
     def __init__(self, disk: Disk, *, cluster: int, node: Nid) -> None:
-        self.notes: list[str] = []
-        """Warnings about damaged snapshots. The caller should write them to the server log."""
+        self.notes: list[str] = []  # Warnings about damaged snapshots, for the caller to log.
         self._disk = disk
         self._cluster = cluster
         self._node = node
@@ -271,12 +255,10 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     """The metadata of a snapshot file, which may belong to any node or cluster."""
 
     cluster: int
-    node: Nid
-    """The node that wrote the file, or 0 for a backup."""
+    node: Nid  # The node that wrote the file, or 0 for a backup.
     snap: SnapshotMeta
     epoch: Epoch | None
-    sha256: str
-    """The SHA-256 digest of the concatenated chunks."""
+    sha256: str  # Covers the concatenated chunks.
 
 
 def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:

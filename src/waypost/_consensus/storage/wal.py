@@ -36,11 +36,7 @@ from waypost._consensus.storage.restart import RecoveredDirectory, recover_direc
 from waypost._consensus.storage.segments import NO_PREDECESSOR, LogPosition, Predecessor, Segments
 from waypost.errors import ReadOnly
 
-SEGMENT_BYTES = 16 << 20
-"""The size of a segment file.
-
-Each segment is read into memory at startup, so segments are kept small.
-"""
+SEGMENT_BYTES = 16 << 20  # Small, because each segment is read into memory at startup.
 
 
 def random_id() -> int:
@@ -51,12 +47,13 @@ class Wal:
     def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
         """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
         log = recovered.log
-        self.warnings = recovered.warnings
-        """Warnings from recovery. The caller should write them to the server log."""
+        self.warnings = recovered.warnings  # The caller should write them to the server log.
         self._segments = segments
-        self._uncopied = None if segments.is_open else recovered
-        """The recovered state while no segment is writable. The next write retries the copy."""
 
+        # The recovered state while no segment is writable. The next write retries the copy.
+        self._uncopied = None if segments.is_open else recovered
+
+        # The state after the last batch that was written.
         self._state = LogState(
             last=log.last,
             last_checksum=log.checksum_at(log.last),
@@ -65,12 +62,12 @@ class Wal:
             epoch=recovered.boot.epoch,
             pending_epoch=recovered.boot.left,
         )
-        """The state of the log after the last batch that was written."""
 
         self._durable_snapshot_index = log.snapshot.index
         self._durable_seq: Seq = 0
+
+        # False from when `record_progress` stores a commit index until the next sync.
         self._is_commit_synced = True
-        """False from when ``record_progress`` stores a commit index until the next sync."""
 
     @classmethod
     def open(
