@@ -46,67 +46,55 @@ from waypost._server.tenants import tenant_of
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
 
+# A tenant or identity *dominates* a table if it has the most entries, and more than 1/8 of all.
 _DOMINANT_SHARE: Final = 8
-"""A tenant or identity *dominates* a table if it has the most entries, and more than 1/8 of all."""
+
+# When a table is full, the oldest 1/64 of its entries are evicted together. Finding the first item
+# of a dict requires skipping all slots deleted before it, so evicting one at a time would be slow.
 _FORGOTTEN_SHARE: Final = 64
-"""When a table is full, the oldest 1/64 of its entries are evicted together.
 
-Finding the first item of a dict requires skipping all slots deleted before it, so evicting one
-entry at a time would be slow.
-"""
+BULK_MAX: Final = 1 << 20  # Limits all saved outcomes to about a million, to bound memory use.
+_OVERHEAD_OUTCOMES: Final = 8  # What a saved write counts toward `BULK_MAX`, beyond its outcomes.
 
-BULK_MAX: Final = 1 << 20
-"""The maximum total number of saved outcomes, about a million. It bounds the memory use."""
-_OVERHEAD_OUTCOMES: Final = 8
-"""What each saved write counts toward ``BULK_MAX``, in addition to its own outcomes."""
-
+# Limits the total size of the saved outcomes. `BULK_MAX` successful outcomes need less than this,
+# so only refusals can reach the limit.
 BULK_BYTES_MAX: Final = 32 << 20
-"""The maximum total size of the saved outcomes, 32 MiB.
 
-``BULK_MAX`` successful outcomes need less than this, so only refusals can reach the limit.
-"""
-_OVERHEAD_BYTES: Final = 128
-"""What each saved write counts toward ``BULK_BYTES_MAX``, in addition to its own size."""
+_OVERHEAD_BYTES: Final = 128  # What a saved write counts toward `BULK_BYTES_MAX`, beyond its size.
 
-WriteId = tuple[str, int]
-"""The client id and the sequence number of a write."""
+WriteId = tuple[str, int]  # The client id and the sequence number.
+
+# The number of a write's outcomes, and the outcomes in MessagePack. Decoded, they would need eight
+# times as much memory.
 PackedOutcomes = tuple[int, bytes]
-"""A pair of a write's outcome count and its MessagePack-encoded outcomes.
-
-The outcomes are stored encoded, because decoded outcomes need eight times as much memory.
-"""
 
 Window = deque[int | None]
 
-FIELDS: Final = 3
-"""The number of items that one write has in a window."""
-_SEQ: Final = 0
-"""The position of the sequence number among a write's items."""
+FIELDS: Final = 3  # The number of items that one write has in a window.
+_SEQ: Final = 0  # The position of the sequence number among a write's items.
 _REVISION: Final = 1
 _OUTCOME: Final = 2
+
+# The index of the highest sequence number in a window, for code that cannot afford a call.
 NEWEST_SEQ: Final = -FIELDS
-"""The index of the highest sequence number in a window, for code that cannot afford a call."""
+
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 
+# Limits the clients whose recent writes are tracked, to bound memory use and the size of snapshots.
 CLIENTS_MAX: Final = 65_536
-"""The maximum number of clients whose recent writes are tracked.
 
-The limit bounds memory use and the size of snapshots.
-"""
+# The minimum cluster time for which a window outlives its client's last write. The catalog calls
+# `Origins.expire` at this interval. Clients resend a write for at most `RESEND_MAX_S`, and the
+# factor of 2 allows for a resent write that is delayed on its way.
 EXPIRY_MS: Final = 2 * RESEND_MAX_S * 1000
-"""The minimum time for which a window outlives its client's last write, in cluster time.
 
-The catalog calls ``Origins.expire`` at this interval. Clients resend a write for at most
-``RESEND_MAX_S``, and the factor of 2 allows for a resent write that is delayed on its way.
-"""
+# How many entries per table may expire together, which takes about 15 ms. If clients come and go
+# faster than this, the tables reach their size limits within hours.
 _EXPIRED_MAX: Final = 8_192
-"""The maximum number of entries per table that expire together, which takes about 15 ms.
 
-If clients come and go faster than this, the tables reach their size limits within hours.
-"""
-
+# Applies one write, given its commands and the protocol name.
 Run = Callable[[list[Command], str], list[Outcome]]
-"""A function that applies one write. Its arguments are the commands and the protocol name."""
+
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode_outcomes: Final = msgspec.msgpack.Decoder(list[Outcome]).decode
 
@@ -157,13 +145,10 @@ class BulkTable:
     __slots__ = ("_bytes", "_bytes_by_identity", "_count", "_count_max", "writes")
 
     def __init__(self, count_max: int) -> None:
-        self.writes: dict[WriteId, PackedOutcomes] = {}
-        """The outcomes of each write, in log order."""
+        self.writes: dict[WriteId, PackedOutcomes] = {}  # In log order.
         self._count_max = count_max
-        self._count = 0
-        """The number of outcomes, with overhead. ``_count_max`` limits it."""
-        self._bytes = 0
-        """The size of the outcomes, with overhead. ``BULK_BYTES_MAX`` limits it."""
+        self._count = 0  # The number of outcomes, with overhead. `_count_max` limits it.
+        self._bytes = 0  # The size of the outcomes, with overhead. `BULK_BYTES_MAX` limits it.
         self._bytes_by_identity = Counter[str]()
 
     def put(self, client: str, seq: int, count: int, packed: bytes) -> None:
@@ -199,8 +184,9 @@ def _identity_of_write(write: WriteId) -> str:
 
 class SavedWrite(NamedTuple):
     revision: Revision
+
+    # None for a refusal or a multi-command write, whose outcomes are in the `BulkTable`.
     outcome: int | None
-    """None for a refusal or a multi-command write, whose outcomes are in the ``BulkTable``."""
 
 
 def _from_fields(fields: list[int | None]) -> Window:
@@ -253,17 +239,19 @@ class Origins:
 
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
-        self.is_read = False
-        """True while a snapshot is reading this table.
 
-        During that time, a client's list of recent writes must be copied before it is modified.
-        """
+        # While a snapshot is reading this table, a client's list of recent writes must be copied
+        # before it is modified.
+        self.is_read = False
+
+        # The revision of the last call of `expire`. The next call forgets earlier writes.
         self.previous_expiry_revision: Revision = 0
-        """The revision of the last call of ``expire``. The next call forgets earlier writes."""
+
         self._clients_max = clients_max
         self._windows: dict[str, Window] = {}
+
+        # Pruned independently of `_windows`, so outcomes may outlive their client's window.
         self._bulk = BulkTable(bulk_max)
-        """Pruned independently of ``_windows``, so outcomes may outlive their client's window."""
 
     def __len__(self) -> int:
         return len(self._windows)

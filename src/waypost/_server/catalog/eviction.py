@@ -27,18 +27,14 @@ from waypost._base.protocol.routing.preference import tier_of
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import Record, Silence, is_resolvable
 
+# The default *hold time*, which is the longest time for which a silent instance is kept. An hour is
+# enough to be paged and to repair a firewall or an issuer.
 HOLD_MS: Final = 3_600_000
-"""The default *hold time*, which is the longest time for which a silent instance is kept.
-
-An hour is enough to be paged and to repair a firewall or an issuer.
-"""
 
 
+# A sort key for a version's part of the calls, which is larger for a preferred version. It consists
+# of the negated routing tier (a lower tier is better), and the share within that tier.
 _Rank = tuple[int, float]
-"""A sort key for a version's part of the calls, which is larger for a preferred version.
-
-It consists of the negated routing tier (a lower tier is better), and the share within that tier.
-"""
 
 
 class Census:
@@ -51,11 +47,9 @@ class Census:
 
     def __init__(self, rule: RoutingRule | None) -> None:
         self._rule = rule or RoutingRule()
-        self._heard = Counter[str | None]()
-        """The number of heard instances for each result of ``_version_of``."""
+        self._heard = Counter[str | None]()  # Heard instances, by the result of `_version_of`.
         self._silent = Counter[str | None]()
-        self._best_heard: _Rank | None = None
-        """The highest rank among the heard instances, or None if no instance is heard."""
+        self._best_heard: _Rank | None = None  # The highest rank of a heard instance, if any.
         self.size = 0
 
     def add(self, record: Record) -> None:
@@ -106,8 +100,7 @@ class Case(msgspec.Struct, frozen=True):
     record: Record
     silence: Silence
     service: Census
-    silent_ms: int
-    """The time since the instance was last heard, or since the registry returned from an outage."""
+    silent_ms: int  # Since the instance was last heard, or the registry returned from an outage.
     hold_ms: int = HOLD_MS
     has_lost_address: bool = False
     is_revoked: bool = False

@@ -30,27 +30,18 @@ import msgspec
 from waypost._server.catalog.rows import Row, key_of, pack, unpack
 from waypost.model import Change, ChangeKind, InstanceId, Revision, ServiceName
 
-CHANGES_MAX: Final = 100_000
-"""The number of changes to keep in the history.
+CHANGES_MAX: Final = 100_000  # A watcher that misses more changes gets a full snapshot instead.
+BYTES_MAX: Final = 48 << 20  # Uncompressed. Only large records reach it before `CHANGES_MAX`.
 
-A watch client that misses more changes than this receives a full snapshot instead.
-"""
-BYTES_MAX: Final = 48 << 20
-"""The maximum uncompressed size of the history.
-
-This limit is reached before ``CHANGES_MAX`` only if the instance records are large.
-"""
+# The approximate number of compressed blocks in a full history. A block ends when it reaches its
+# share of `CHANGES_MAX` or of `BYTES_MAX`. Small blocks are quick to decompress.
 _BLOCKS: Final = 500
-"""The approximate number of compressed blocks in a full history.
 
-A new block is started when the current block reaches ``CHANGES_MAX / _BLOCKS`` changes or
-``BYTES_MAX / _BLOCKS`` bytes. Small blocks are quick to decompress.
-"""
+# The number of instances up to which searching a block's bytes is faster than decoding it.
 _SEARCHED_MAX: Final = 20
-"""The number of instances up to which searching a block's bytes is faster than decoding it."""
+
 _ARRAY_32: Final = 0xDD
-_LIST_HEAD: Final = struct.Struct(">BI")
-"""The header of a MessagePack array with a 32-bit length."""
+_LIST_HEAD: Final = struct.Struct(">BI")  # The header of a MessagePack array with a 32-bit length.
 _pack_into: Final = msgspec.msgpack.Encoder().encode_into
 
 
@@ -58,10 +49,8 @@ class Author(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The author of a change. All fields are empty for internal changes, such as a lease expiry."""
 
     protocol: str = ""
-    name: str = ""
-    """The identity name, or "" if the write was anonymous."""
-    address: str = ""
-    """The client's network address. It is recorded only for authenticated writes."""
+    name: str = ""  # The identity's name, or "" if the write was anonymous.
+    address: str = ""  # The client's network address, recorded only for authenticated writes.
 
     @property
     def is_node(self) -> bool:
@@ -79,10 +68,10 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
 
     revision: Revision = 0
     at_ms: int = 0
-    wall_ms: int = 0
-    """The Unix time of the entry according to the leader's clock, or 0 if it was not recorded."""
+    wall_ms: int = 0  # Unix time on the leader's clock, or 0 if it was not recorded.
+
+    # In order. The row is the instance's encoded record after the change.
     changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
-    """The changes in order. Each includes the instance's encoded record after the change."""
 
     def services(self) -> dict[ServiceName, None]:
         return {service: None for service, *_ in self.changes}
@@ -99,27 +88,26 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
 class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The compressed changes of consecutive log entries."""
 
-    revision: Revision
-    """The revision of the last entry."""
-    at_ms: int
-    """The cluster time of the last entry."""
+    revision: Revision  # The revision of the last entry.
+    at_ms: int  # The cluster time of the last entry.
     count: int
-    size: int
-    """The uncompressed size in bytes."""
-    services: bytes
-    """The CRC-32 checksums of the service names in this block.
+    size: int  # In bytes, uncompressed.
 
-    A collision is harmless, because it only causes the block to be decompressed unnecessarily.
-    """
-    entries: bytes
-    """A list of ``EntryChanges``, compressed with Zstandard."""
+    # The CRC-32 checksums of the service names in this block. A collision is harmless, because it
+    # only causes the block to be decompressed unnecessarily.
+    services: bytes
+
+    entries: bytes  # A list of `EntryChanges`, compressed with Zstandard.
 
 
 _decode_entries: Final = msgspec.msgpack.Decoder(list[EntryChanges]).decode
+
+# Splits a MessagePack array into its items, without decoding them.
 _split_array: Final = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
-"""Splits a MessagePack array into its items, without decoding them."""
+
+# Decodes the three numbers of an `EntryChanges`, and leaves its changes encoded.
 _split_entry: Final = msgspec.msgpack.Decoder(tuple[int, int, int, msgspec.Raw]).decode
-"""Decodes the three numbers of an ``EntryChanges``, and leaves its changes encoded."""
+
 _decode_change: Final = msgspec.msgpack.Decoder(tuple[ServiceName, ChangeKind, Author, Row]).decode
 
 
@@ -132,23 +120,19 @@ class History:
 
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         assert changes_max > 0
-        self.floor: Revision = 0
-        """The revision of the newest change that was dropped."""
-        self.floor_ms = 0
-        """The cluster time of the newest change that was dropped."""
-        self.revision: Revision = 0
-        """The revision of the most recent change to any instance."""
+        self.floor: Revision = 0  # The revision of the newest change that was dropped.
+        self.floor_ms = 0  # The cluster time of that change.
+        self.revision: Revision = 0  # The latest change to any instance.
         self.blocks: deque[Block] = deque()
-        self.latest: list[EntryChanges] = []
-        """The entries that have not been compressed into a block yet."""
+        self.latest: list[EntryChanges] = []  # The entries that are not in a compressed block yet.
         self._changes_max = changes_max
-        self._count = 0
-        """The number of changes in ``blocks``."""
-        self._size = 0
-        """The uncompressed size of ``blocks`` in bytes."""
+        self._count = 0  # The number of changes in `blocks`.
+        self._size = 0  # The uncompressed size of `blocks` in bytes.
         self._latest_count = 0
+
+        # `latest` in MessagePack, after room for the array header that `_close_block` sets.
         self._latest_packed = bytearray(_LIST_HEAD.size)
-        """``latest`` in MessagePack, after room for the array header that ``_close_block`` sets."""
+
         self._latest_services: dict[ServiceName, None] = {}
 
     def __len__(self) -> int:

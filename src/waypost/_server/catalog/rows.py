@@ -21,8 +21,7 @@ from waypost.model import Instance, InstanceId, Record, ServiceName
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
-_UNCONFIRMED_MARK: Final = pack("restore")
-"""The bytes that the row of every unconfirmed instance contains."""
+_UNCONFIRMED_MARK: Final = pack("restore")  # Occurs in the row of every unconfirmed instance.
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):
@@ -85,10 +84,13 @@ class Records:
         """
         self._names = names
         self._rows = [row for rows in tables for row in rows.values()]
+
+        # The position in `_rows` at which each service starts, followed by the end.
         self._starts = [0, *accumulate(map(len, tables))]
-        """The position in ``_rows`` at which each service starts, followed by the end."""
+
+        # The positions in `_names` of the services that `only` has not filtered out.
         self._included: Sequence[int] = range(len(self._names))
-        """The positions in ``_names`` of the services that ``only`` has not filtered out."""
+
         self._count = len(self._rows)
 
     def __len__(self) -> int:

@@ -60,53 +60,51 @@ class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class StoredApplication(msgspec.Struct, frozen=True, array_like=True):
     record: ApplicationRecord
-    written_ms: int
-    """The cluster time of the latest write."""
+    written_ms: int  # The cluster time of the latest write.
 
 
 class Applied(msgspec.Struct):
     """The outcomes and effects of one log entry, collected while the entry is applied."""
 
-    outcomes: list[list[Outcome]] = []
-    """The outcomes of each write in the batch, in order."""
+    outcomes: list[list[Outcome]] = []  # For each write in the batch, in order.
+
+    # The instance changes, which are sent to watchers and added to the history.
     entry: EntryChanges = msgspec.field(default_factory=EntryChanges)
-    """The instance changes, which are sent to watchers and added to the history."""
-    changed: dict[ServiceName, None] = {}
-    """The services whose instances or routing rules changed."""
-    rerouted: list[ServiceName] = []
-    """The services whose routing rules or declarations changed."""
+
+    changed: dict[ServiceName, None] = {}  # The services whose instances or routing rules changed.
+    rerouted: list[ServiceName] = []  # The services whose routing rules or declarations changed.
+
+    # The original revision of each duplicate write, by its position in the batch.
     repeated: dict[int, Revision] = {}
-    """A map from each duplicate write's position in the batch to its original revision."""
-    touched: Touched | None = None
-    """The changes to keys, lock sessions and events, or None if there were none."""
+
+    touched: Touched | None = None  # The changes to keys, lock sessions and events, if any.
+
+    # The services whose checks or nodes changed, and also "" if any node changed.
     rechecked: dict[ServiceName, None] = {}
-    """The services whose checks or nodes changed.
 
-    The dict also contains an empty string if any node changed.
-    """
-    reattached: list[SessionId] = []
-    """The ids of the client sessions that this entry opened, reattached or ended."""
-    silenced: list[Suspect] = []
-    """The reports of silent sessions, except those that were out of date."""
+    reattached: list[SessionId] = []  # The sessions that this entry opened, reattached or ended.
+    silenced: list[Suspect] = []  # The reports of silent sessions, except outdated ones.
+
+    # The last records of crashed instances (see `instances/crashes.py`).
     crashed: list[Record] = []
-    """The last records of the instances that have crashed (see ``instances/crashes.py``)."""
-    removed_by_nomad: list[tuple[InstanceKey, str]] = []
-    """The instances that an identity with a ``nomad`` grant removed, each with its owner's name."""
-    registered_again: list[InstanceKey] = []
-    """The existing instances that were registered, even unchanged. Empty if there are no checks."""
-    superseded: list[tuple[Record, int]] = []
-    """The instances that a different session took over.
 
-    Each item holds the instance's previous record and its new incarnation number.
-    """
+    # The instances that an identity with a `nomad` grant removed, each with its owner's name.
+    removed_by_nomad: list[tuple[InstanceKey, str]] = []
+
+    # The existing instances that were registered, even unchanged. Empty if there are no checks.
+    registered_again: list[InstanceKey] = []
+
+    # The previous record and the new incarnation of each instance that another session took over.
+    superseded: list[tuple[Record, int]] = []
+
+    # The writes that were made on behalf of an identity, or that a node made to a routing rule.
     attributed: list[tuple[ActFor, list[Command], list[Outcome]]] = []
-    """The writes that were made on behalf of an identity or that a node made to a routing rule."""
+
+    # The entries that a configuration changed, each with its author, source and new value.
     configured: list[tuple[Author, str, EntryChange, Entry | None]] = []
-    """The entries that a configuration changed, each with its author, source and new value."""
-    ran: list[ServiceName] = []
-    """The workers and jobs whose runs or declarations changed."""
-    has_new_access: bool = False
-    """Whether the identities, the security mode or the trusted nodes changed."""
+
+    ran: list[ServiceName] = []  # The workers and jobs whose runs or declarations changed.
+    has_new_access: bool = False  # The identities, the security mode or the trusted nodes changed.
 
     def touch(self) -> Touched:
         if self.touched is None:
@@ -127,31 +125,24 @@ class Catalog:
     for the views that stand in for a catalog and filter its services or merge in other sites.
     """
 
+    # True if a lookup may return a service with a different name from another site. `granted_as`
+    # returns the names that authorize such a lookup.
     spans_sites = False
-    """True if a lookup may return a service with a different name from another site.
-
-    ``granted_as`` returns the names that authorize such a lookup.
-    """
 
     def __init__(self, history: History | None = None, *, version: int = NEWEST) -> None:
+        # The cluster version. A catalog that will replay a stored log must start at `V1`.
         self.version = version
-        """The cluster version. A catalog that will replay a stored log must start at ``V1``."""
-        self.revision: Revision = 0
-        """The index of the last applied log entry."""
-        self.now_ms = 0
-        """The cluster time, which is the highest timestamp of any applied entry."""
-        self.wall_ms = 0
-        """The leader's wall clock at cluster time ``now_ms``, or 0 if it is unknown."""
-        self.serial = 0
-        """The highest serial number that has been assigned so far.
 
-        Serial numbers identify instance incarnations and session attachments. The value may exceed
-        ``revision``.
-        """
-        self.restored_as = ""
-        """The cluster id that the last restore assigned, or empty if there was no restore."""
-        self.restored_ms = 0
-        """The cluster time of that restore."""
+        self.revision: Revision = 0  # The index of the last applied log entry.
+        self.now_ms = 0  # The cluster time, which is the highest timestamp of any applied entry.
+        self.wall_ms = 0  # The leader's wall clock at `now_ms`, or 0 if it is unknown.
+
+        # The highest serial number assigned so far, which may exceed `revision`. Serial numbers
+        # identify instance incarnations and session attachments.
+        self.serial = 0
+
+        self.restored_as = ""  # The cluster id that the last restore assigned, or "" without one.
+        self.restored_ms = 0  # The cluster time of that restore.
 
         # Instances and their health
         self.services = ServiceTable()
@@ -159,17 +150,18 @@ class Catalog:
         self.checks = CheckTable()
         self.nodes = NodeTable()
         self.overrides = OverrideTable()
+
+        # The services whose last instance has crashed, oldest first.
         self.crashes: dict[ServiceName, Crash] = {}
-        """The services whose last instance has crashed, oldest first."""
 
         # Routing and deployments
         self.routing_rules: dict[ServiceName, RoutingRule] = {}
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
-        self.applications: dict[str, StoredApplication] = {}
-        """The records of the deployed applications, by their sources."""
+        self.applications: dict[str, StoredApplication] = {}  # The deployed ones, by their sources.
+
+        # The services that enforce mutual TLS, each with the revision of that change.
         self.enforced: dict[ServiceName, Revision] = {}
-        """The services that enforce mutual TLS, each with the revision of that change."""
 
         # The key-value store
         self.keys = KeyTable()
@@ -182,11 +174,9 @@ class Catalog:
         self.owners = OwnerTable()
 
         # Recent writes and changes
-        self.origins = Origins()
-        """The recent writes of each client, so that a retried write is applied only once."""
+        self.origins = Origins()  # Each client's recent writes, so that a retry applies only once.
         self.history = History() if history is None else history
-        self.applied = Applied()
-        """The effects of the entry being applied, or of the last entry if none is in progress."""
+        self.applied = Applied()  # The effects of the entry being applied, or else of the last one.
 
     def next_serial(self) -> int:
         """Allocate a unique number for a new instance incarnation or session attachment."""

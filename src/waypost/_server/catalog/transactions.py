@@ -42,20 +42,19 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost.model import InstanceId, InstanceKey, Record, ServiceName
 from waypost.model._limits import OPERATIONS_MAX
 
+# Reported for a node that is in use but was never explicitly registered.
 IMPLIED_REVISION: Final = 1
-"""The revision to report for a node that is in use but was never registered explicitly."""
+
 CatalogOperation = OnNode | OnService | OnCheck
 
 
 class TransactionEntry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a node, service or check operation in a transaction."""
 
+    # The number of key-value results that precede this result. The two kinds of results are stored
+    # in separate lists, and this count merges them in operation order.
     pairs_before: int
-    """The number of key-value results that precede this result.
 
-    The two kinds of results are stored in separate lists, and this count is used to merge them in
-    operation order.
-    """
     entry: NodeEntry | None = None
     record: Record | None = None
     check: CheckState | None = None
@@ -67,12 +66,9 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     If ``missed`` is not empty, the transaction failed and changed nothing.
     """
 
-    pairs: list[Pair]
-    """The results of the key-value operations, in order. Only reads include the values."""
-    missed: list[tuple[int, Miss]]
-    """The position and failure reason of each operation that failed."""
-    found: list[TransactionEntry] = []
-    """The node, service and check results in operation order."""
+    pairs: list[Pair]  # The results of the key-value operations, in order. Only reads have values.
+    missed: list[tuple[int, Miss]]  # The position of each operation that failed, and the reason.
+    found: list[TransactionEntry] = []  # The node, service and check results in operation order.
 
 
 class _CheckTarget(NamedTuple):

@@ -118,6 +118,7 @@ def _may_run_agent(grants: Grants, node: NodeName) -> bool:
     return covers(grants.agent, node)
 
 
+# The authorization of each kind of request. One without a rule, such as BACKUP, requires an admin.
 REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     # These requests are always allowed, because each command in them is authorized separately.
     wire.WRITE: _always,
@@ -167,7 +168,3 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.CLUSTER: _views_everything,
     wire.ACCESS: lambda grants, _: grants.viewer or bool(grants.deploy),
 }
-"""The authorization rule for each kind of request.
-
-Requests without a rule, such as BACKUP, require an admin.
-"""

@@ -90,17 +90,18 @@ from waypost.model import (
     written_name,
 )
 
+# The metadata keys whose values are comma-separated aliases for an instance's service name.
 _ALIAS_KEYS: Final = frozenset(("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY))
-"""The metadata keys whose values are comma-separated aliases for an instance's service name."""
 
 NEEDS_TOKEN: Final = (
     "Get a token from 'waypost allow'. For Waypost clients, set $WAYPOST to the entire connection "
     "string that it prints. Over HTTP, send the header 'Authorization: Bearer TOKEN'."
 )
+
+# Describes a command that has no rule, and therefore requires an admin.
 _ADMIN_ACTION: Final = "perform this admin operation"
-"""The description of a command that has no rule, and therefore requires an admin."""
-_SHOWN_NAME_MAX: Final = 200
-"""The number of characters of a client's service name that an error message shows."""
+
+_SHOWN_NAME_MAX: Final = 200  # The characters of a client's service name that an error shows.
 
 
 # Entry points
@@ -323,8 +324,7 @@ def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
 class Rule:
     """The permission that a command needs."""
 
-    action: str
-    """A verb phrase for "permission denied" messages. ``{}`` stands for the service or the key."""
+    action: str  # A verb phrase for "permission denied". `{}` stands for the service or the key.
     allows: Callable[[Identity, Any], bool]
 
 
@@ -379,14 +379,13 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
 
 # Writes without an identity
 
+# The commands that the nodes write by themselves. They never need an identity.
 _INTERNAL: Final = frozenset(get_args(InternalCommand))
-"""The commands that the nodes write by themselves. They never need an identity."""
-_OPEN_UNTIL_ENFORCED: Final = _INTERNAL.union(COMMAND_RULES, get_args(TrustCommand), [ActFor])
-"""The commands that need no identity until authentication is enforced.
 
-Two kinds are included because they are checked elsewhere. A node checks for an admin before it
-writes a ``TrustCommand``, and the catalog refuses a misplaced ``ActFor`` with a different error.
-"""
+# The commands that need no identity until authentication is enforced. Two kinds are included
+# because they are checked elsewhere. A node checks for an admin before it writes a `TrustCommand`,
+# and the catalog refuses a misplaced `ActFor` with a different error.
+_OPEN_UNTIL_ENFORCED: Final = _INTERNAL.union(COMMAND_RULES, get_args(TrustCommand), [ActFor])
 
 
 def needs_identity(commands: list[Command], *, is_enforced: bool) -> bool:

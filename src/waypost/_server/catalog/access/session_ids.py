@@ -18,11 +18,10 @@ from waypost.model import ServiceName
 _CLIENT_PREFIX: Final = "by:"
 LEASE_PREFIX: Final = "lease:"
 LOCK_SESSION_PREFIX: Final = "holder:"
-_OWNER_HASH_DIGITS: Final = 12
-"""The number of hex digits in the hash that binds a lock session id to its owner.
 
-The id is formatted as a UUID, and the hash is stored in the UUID's last group, which has 12 digits.
-"""
+# A hash binds a lock session's id to its owner. The id is formatted as a UUID, and the hash fills
+# its last group, which has 12 hex digits.
+_OWNER_HASH_DIGITS: Final = 12
 
 
 def session_of(identity: str, session: str) -> str:

@@ -29,40 +29,34 @@ from waypost._server.catalog.access.identities import access_changed
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import retained_ms
 
+# The longest time without a log entry while a token or invite is due to expire. An idle cluster
+# writes an entry at this interval, so a longer gap between entries is downtime. Each entry records
+# both clocks, so a wall clock that is set back during a downtime can hide only about this much
+# running time.
 TIME_ENTRY_EVERY_MS: Final = 3_600_000
-"""The longest time without a log entry while a token or invite is due to expire.
 
-An idle cluster writes an entry at this interval, so a longer gap between entries is downtime.
-Each entry records both clocks, so a wall clock that is set back during a downtime can hide only
-about this much running time.
-"""
+# The smallest change of the wall clock that is recorded. It is far above the skew under NTP.
 JUMP_MS: Final = 60_000
-"""The smallest change of the wall clock that is recorded. It is far above the skew under NTP."""
+
+# How long before the start of a downtime a corrected wall clock may be, and still be trusted. A
+# correct clock shows a time after the downtime began. One day of slack allows for a wrong time
+# zone. A clock that is even earlier is wrong itself, for example after the loss of its battery.
 _TIME_ZONE_SLACK_MS: Final = 86_400_000
-"""How long before the start of a downtime a corrected wall clock may be, and still be trusted.
 
-A correct clock shows a time after the downtime began. One day of slack allows for a wrong time
-zone. A clock that is even earlier is wrong itself, for example after the loss of its battery.
-"""
+# The running time after a downtime in which a correction counts. It covers a weekend. After that
+# time, an attacker who sets the leader's clock back cannot revive a token.
 _CORRECTABLE_MS: Final = 3 * 86_400_000
-"""The running time after a downtime in which a correction counts. It covers a weekend.
 
-After that time, an attacker who sets the leader's clock back cannot revive a token.
-"""
-
+# The number of workloads' tokens that one expiry reviews, in about 15 ms. The tokens of a rule
+# expire together. The rest follow in the next seconds, and until then a node already refuses them
+# on new connections.
 EXPIRY_TOKENS_MAX: Final = 15_000
-"""The number of workloads' tokens that one expiry reviews, in about 15 ms.
 
-The tokens of a rule expire together. The rest follow in the next seconds, and until then a node
-already refuses them on new connections.
-"""
-_IDENTITY_TOKENS: Final = 10
-"""The fixed cost of reviewing an identity, as a number of tokens."""
+_IDENTITY_TOKENS: Final = 10  # The fixed cost of reviewing an identity, as a number of tokens.
+
+# The number of expired tokens that an identity retains while it has a valid one. With the default
+# lifetime, they cover the last 40 minutes.
 EXPIRED_MAX: Final = 8
-"""The number of expired tokens that an identity retains while it has a valid one.
-
-With the default lifetime, they cover the last 40 minutes.
-"""
 
 
 def expire_credentials(catalog: Catalog, _: ExpireCredentials) -> Outcome:

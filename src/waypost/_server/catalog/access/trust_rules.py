@@ -39,8 +39,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION, Resource
 from waypost.errors import Invalid, Rejected
 
-PURGE_MAX: Final = 500
-"""The number of resources and identities that one command removes, in about 10 ms."""
+PURGE_MAX: Final = 500  # The resources and identities that one command removes, in about 10 ms.
 
 _Verdict = Literal["accepted", "refused", "unknown"]
 
@@ -240,8 +239,9 @@ class _TokenReview:
         self._subject = subject
         self._now_ms = now_ms
         self._has_same_audience = rule.audience == before.audience
+
+        # A cache by claims, because the tokens of one subject usually have equal claims.
         self._verdicts: dict[object, _Verdict] = {}
-        """A cache by claims, because the tokens of one subject usually have equal claims."""
 
     def surviving(self, tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:
         """Keep the accepted tokens, make the unknown ones expire now, and drop the refused ones."""

@@ -31,12 +31,13 @@ from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost.errors import Rejected
 from waypost.model import Health, ServiceName
 
+# The time without a write after which a deploy counts as interrupted. A few writes may fail.
 DEPLOY_SILENCE_MS: Final = round(4 * WRITE_INTERVAL_S * 1000)
-"""The time without a write after which a deploy counts as interrupted. A few writes may fail."""
 
 WHY_DEPARTED: Final = "a deploy has removed the program from its machine"
+
+# How long a holder's certificate can outlive its token, even on a machine whose clock is late.
 _FORMER_HOLDER_MS: Final = (LIFETIME_S + BACKDATED_S) * 1000
-"""How long a holder's certificate can outlive its token, even on a machine whose clock is late."""
 
 
 def is_deploying(stored: StoredApplication, now_ms: int) -> bool:
@@ -59,13 +60,10 @@ class Replica(NamedTuple):
 
     machine: str
     version: str
-    health: Health
-    """The health of a service's instance. The running process of a worker or a job is passing."""
+    health: Health  # That of a service's instance. A running worker or job is passing.
     is_silent: bool
-    since_ms: int
-    """The cluster time at which the process got its present health."""
-    host: str = ""
-    """The address of a service's instance."""
+    since_ms: int  # The cluster time at which the process got its present health.
+    host: str = ""  # The address of a service's instance.
 
 
 def put_application(catalog: Catalog, command: PutApplication) -> Outcome:

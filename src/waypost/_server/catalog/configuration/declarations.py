@@ -59,15 +59,15 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource
 from waypost.errors import Denied, Invalid, Rejected
 
+# Limits the services, workers and jobs of an open registry, which has no quotas.
 DECLARATIONS_MAX: Final = 4_096
-"""The maximum number of services, workers and jobs in an open registry, which has no quotas."""
+
+# The effect on the number of entries, for each action that changes an entry's value.
 _GROWTH: Final = {"add": 1, "change": 0, "remove": -1}
-"""The effect on the number of entries, for each action that changes an entry's value."""
 
 
 class Applicant(NamedTuple):
-    identity: str
-    """The name under which the client is authenticated, or "" if it is anonymous."""
+    identity: str  # The name under which the client is authenticated, or "" if it is anonymous.
     grants: Grants
 
     def may_read(self, key: EntryKey) -> bool:
@@ -439,8 +439,9 @@ class _Tally:
         self._declaration_count = len(table.services) + len(table.workers) + len(table.jobs)
         self._identity_count = len(catalog.identities.by_name)
         self._rules = catalog.identities.rules | command.trust
+
+        # The identities that the changes remove, or write without the admin grant.
         self.non_admins = set[str]()
-        """The identities that the changes remove, or write without the admin grant."""
 
     def count(self, change: EntryChange) -> Refused | None:
         """Count one change, and return a refusal if it is not allowed."""

@@ -58,14 +58,10 @@ from waypost.model import (
 )
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
+# The kinds of checks whose results show whether their target is running.
 SIGNS_OF_LIFE: Final = frozenset(("ttl", "script", *DIALLED_KINDS))
-"""The kinds of checks whose results show whether their target is running."""
 
-CHECKS_MAX: Final = 200_000
-"""The maximum number of health checks in a registry.
-
-The limit bounds both memory use and the number of probes that the nodes must run.
-"""
+CHECKS_MAX: Final = 200_000  # Bounds memory use, and the probes that a registry's nodes must run.
 
 
 def put_check(catalog: Catalog, command: PutCheck) -> Outcome:

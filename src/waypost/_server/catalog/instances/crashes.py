@@ -17,10 +17,10 @@ from waypost._server.catalog.tables.services import key_of
 from waypost._server.tenants import in_turns
 from waypost.model import InstanceKey, Record, is_drained, is_pickable
 
+# How long a crash is reported. A day outlasts a night, and retired services still disappear.
 CRASH_MS: Final = 24 * 3_600_000
-"""How long a crash is reported. A day outlasts a night, and retired services still disappear."""
-CRASHES_MAX: Final = 300
-"""The maximum number of crashed services. They have no instances, so no quota bounds them."""
+
+CRASHES_MAX: Final = 300  # Crashed services have no instances, so no quota bounds them.
 
 
 def note_removal(catalog: Catalog, record: Record) -> None:

@@ -29,13 +29,8 @@ from waypost._server.catalog.tables.ownership import NODE
 from waypost.errors import Invalid, Unavailable, UnknownNode
 from waypost.model import Cause
 
-NODES_MAX: Final = 100_000
-"""The maximum number of registered nodes.
-
-The limit bounds memory use and the size of snapshots.
-"""
-REMOVED_AT_ONCE: Final = 256
-"""The maximum number of instances that one ``RemoveMachine`` deregisters, which keeps it short."""
+NODES_MAX: Final = 100_000  # Bounds memory use and the size of snapshots.
+REMOVED_AT_ONCE: Final = 256  # Limits the instances of one `RemoveMachine`, to keep it short.
 
 
 def put_node(catalog: Catalog, command: PutNode) -> Outcome:

@@ -52,31 +52,24 @@ from waypost._server.catalog.tables.services import key_of, not_registered
 from waypost.errors import Invalid, Rejected
 from waypost.model import Instance, InstanceKey, Record
 
+# How long an override outlives its instance. Nacos retains one for 60 to 120 seconds. With a longer
+# time, an unrelated process that reuses the address would be more likely to inherit the override.
 RETAINED_MS: Final = 120_000
-"""How long an override outlives its instance.
 
-Nacos retains one for 60 to 120 seconds. With a longer time, an unrelated process that reuses the
-address would be more likely to inherit the override.
-"""
+# How long an operator's drain outlives its instance, which allows a day's work on a machine.
+# Maintenance through the Consul and Nacos APIs gets only `RETAINED_MS`. Shutdown hooks send those
+# requests and never undo them, and the next container may get the same address.
 DRAIN_RETAINED_MS: Final = 24 * 3_600_000
-"""How long an operator's drain outlives its instance, which allows a day's work on a machine.
 
-Maintenance through the Consul and Nacos APIs gets only ``RETAINED_MS``. Shutdown hooks send
-those requests and never undo them, and the next container may get the same address.
-"""
-VALUES_BYTES_MAX: Final = 16 << 10
-"""The maximum encoded size of an override. Nacos itself accepts 1 KiB of metadata."""
-GONE_MAX: Final = 4_096
-"""The maximum number of overrides without an instance in an open registry, which has no quotas."""
-_EXPIRED_PER_ENTRY: Final = 2_048
-"""The maximum number of overrides that one log entry frees, which takes a few milliseconds."""
-COPIES_MAX: Final = 128
-"""The number of secondary ids that an override reaches. It allows a process for each core."""
+VALUES_BYTES_MAX: Final = 16 << 10  # Per encoded override. Nacos itself accepts 1 KiB of metadata.
+GONE_MAX: Final = 4_096  # Overrides without an instance in an open registry, which has no quotas.
+_EXPIRED_PER_ENTRY: Final = 2_048  # The overrides that one log entry frees, in a few milliseconds.
+COPIES_MAX: Final = 128  # The secondary ids that an override reaches. Allows a process per core.
 
-HOSTS_MAX: Final = 4_096
-"""The maximum number of drains in an open registry, which has no quotas. They take at most 6 MB."""
+HOSTS_MAX: Final = 4_096  # Drains in an open registry, which has no quotas. They take at most 6 MB.
+
+# The time between two searches for unused drains, each of which reads all overrides.
 _REVIEW_MS: Final = 600_000
-"""The time between two searches for unused drains, each of which reads all overrides."""
 
 
 def override(catalog: Catalog, command: Override) -> Outcome:

@@ -27,21 +27,14 @@ from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 
-LOCK_SESSIONS_MAX: Final = 65_536
-"""The maximum number of open lock sessions.
+LOCK_SESSIONS_MAX: Final = 65_536  # Bounds memory use if clients never close their sessions.
 
-The limit bounds memory use if clients never close their sessions.
-"""
+# The longest time for which a key cannot be locked after its holder's session ends, as in Consul.
 LOCK_DELAY_MS_MAX: Final = 60_000
-"""The maximum time for which a key cannot be locked after its holder's session ends.
 
-Consul has the same limit.
-"""
+# A lock session actually expires after this multiple of its TTL, as in Consul.
 LEASE_TTLS: Final = 2
-"""The factor by which a lock session's TTL is multiplied to get its actual expiry time.
 
-Consul uses the same factor.
-"""
 _SESSION: Final = "holder:"
 
 

@@ -19,11 +19,9 @@ from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rules import Rollout, RolloutLabel, RolloutState, RoutingRule
 from waypost.model._limits import WHY_CHARS_MAX
 
+# A rule remembers this many accepted versions, and as many rejected ones. A Kubernetes Deployment
+# keeps ten revisions too.
 REMEMBERED: Final = 10
-"""The number of accepted versions that a rule remembers, and also the number of rejected ones.
-
-A Kubernetes Deployment keeps ten revisions too.
-"""
 
 Running = Mapping[str, int]
 

@@ -41,25 +41,22 @@ from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import Instance, InstanceId, ServiceName, is_pickable, is_resolvable
 from waypost.model._names import command_argument
 
-RULES_MAX: Final = 4_096
-"""The maximum number of rules in an open registry, which has no quotas."""
-_AUTOMATIC_BYTES: Final = 2_048
-"""The quota charged to an identity that declares automatic rollouts. It covers their rule."""
-_CHANGES_PER_ENTRY_MAX: Final = 4
-"""The number of changes to one rule after which a log entry stops judging new versions.
+RULES_MAX: Final = 4_096  # For an open registry, which has no quotas.
 
-Further versions in that entry get no canary. The limit exists because each new version costs a
-scan of the service. No deploy brings this many versions at once. The limit opens no loophole, since
-a provider can also avoid a canary by omitting its version.
-"""
-_REGISTRY: Final = Author()
-"""The author of the changes that the registry makes by itself. Its ``is_node`` is True."""
-_CHANGED: Final = 1
-"""The outcome of a ``SetRouting`` that has stored or removed a rule."""
+# The quota charged to an identity that declares automatic rollouts. It covers their rule.
+_AUTOMATIC_BYTES: Final = 2_048
+
+# After this many changes to one rule, a log entry stops judging new versions, and its further
+# versions get no canary. The limit exists because each new version costs a scan of the service. No
+# deploy brings this many versions at once. The limit opens no loophole, since a provider can also
+# avoid a canary by omitting its version.
+_CHANGES_PER_ENTRY_MAX: Final = 4
+
+_REGISTRY: Final = Author()  # For changes that the registry makes itself. Its `is_node` is True.
+_CHANGED: Final = 1  # The outcome of a `SetRouting` that has stored or removed a rule.
 _NOTHING_TO_REMOVE: Final = 0
 
-ENFORCED_MAX: Final = 16_000
-"""The maximum number of enforced services, which equals that of identities."""
+ENFORCED_MAX: Final = 16_000  # Equals the limit on identities.
 TOO_MANY: Final = Refused(
     Invalid.code,
     f"The limit of {ENFORCED_MAX} enforced services has been reached. Run 'waypost mtls SERVICE "

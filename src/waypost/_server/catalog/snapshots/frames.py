@@ -49,12 +49,9 @@ from waypost.model import (
 )
 
 MAGIC: Final = "waypost catalog"
-ROWS_PER_FRAME: Final = 256
-"""The maximum number of rows per frame. Small frames are quick to encode and decode."""
-LARGE_ROWS_PER_FRAME: Final = 64
-"""The maximum number of rows per frame for tables that are slower to decode, such as checks."""
-_PROGRAMS_PER_FRAME: Final = 4
-"""The maximum number of workers or jobs per frame of runs. Each may have over a hundred."""
+ROWS_PER_FRAME: Final = 256  # Small frames are quick to encode and decode.
+LARGE_ROWS_PER_FRAME: Final = 64  # For tables that are slower to decode, such as checks.
+_PROGRAMS_PER_FRAME: Final = 4  # Each worker or job may have over a hundred runs.
 
 
 class FormatPrefix(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
@@ -77,12 +74,10 @@ class Head(FormatPrefix, frozen=True, array_like=True, tag=0, gc=False):
     sessions: int
     clients: int
     has_keyspace: bool
-    table_rows: int
-    """The total number of rows in all frames of the type ``TableFrame``."""
+    table_rows: int  # The total in all frames of the type `TableFrame`.
     checks_revision: Revision
     nodes_revision: Revision
-    expiry_revision: Revision
-    """The revision at which the windows of recent writes last expired."""
+    expiry_revision: Revision  # When the windows of recent writes last expired.
 
 
 class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -285,6 +280,7 @@ class LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=Fal
     entries: list[EntryChanges]
 
 
+# The frames whose only field is `rows`.
 TableFrame = (
     Checked
     | NodeChecks
@@ -305,7 +301,6 @@ TableFrame = (
     | Enforced
     | Restored
 )
-"""The frames whose only field is ``rows``."""
 
 
 @dataclass(frozen=True)
@@ -316,6 +311,7 @@ class PlainTable:
     rows_per_frame: int
 
 
+# The tables that are plain dicts without a derived index, in the order of a snapshot.
 PLAIN_TABLES: Final[dict[type[TableFrame], PlainTable]] = {
     CheckRevisions: PlainTable(lambda catalog: catalog.checks.revisions, LARGE_ROWS_PER_FRAME),
     Arrivals: PlainTable(lambda catalog: catalog.nodes.arrivals, ROWS_PER_FRAME),
@@ -333,7 +329,6 @@ PLAIN_TABLES: Final[dict[type[TableFrame], PlainTable]] = {
     # The record of a single application can be very large.
     Applications: PlainTable(lambda catalog: catalog.applications, rows_per_frame=1),
 }
-"""The tables that are plain dicts without a derived index, in the order of a snapshot."""
 
 KeyspaceFrame = Keyspace | Pairs | KeyspaceRows
 AccessFrame = Access | Identities | Logouts | Trusted | Owned

@@ -29,16 +29,14 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost.model import TTL_MS_DEFAULT, Record, Revision, Silence, is_resolvable
 
-_START_S: Final = 1_767_225_600
-"""The Unix time at which the count starts, which is the beginning of 2026."""
-_REVISIONS_PER_S: Final = 100_000
-"""More entries than a log can commit in a second.
+_START_S: Final = 1_767_225_600  # The count starts at this Unix time, the beginning of 2026.
 
-Revisions stay below 10**14 until 2057, so that Lua prints them exactly, and below Consul's timed
-indexes (2**50) for over 300 years.
-"""
+# More entries than a log can commit in a second. Revisions stay below 10**14 until 2057, so that
+# Lua prints them exactly, and below Consul's timed indexes (2**50) for over 300 years.
+_REVISIONS_PER_S: Final = 100_000
+
+# The number of revisions to skip if the clock is behind the catalog, and therefore of no use.
 _FALLBACK_GAP: Final = 1 << 30
-"""The number of revisions to skip if the clock is behind the catalog, and therefore of no use."""
 
 WHY_PAUSED: Final = (
     "The registry was restored, so this rollout may already have ended. Resume it or abort it."

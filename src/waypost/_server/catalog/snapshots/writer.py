@@ -47,13 +47,15 @@ from waypost.model import (
     ServiceName,
 )
 
+# A new frame starts once the rows reach this size. Small frames are quick to encode.
 _BYTES_PER_FRAME: Final = 64 * 1024
-"""The size of the rows after which a new frame is started. Small frames are quick to encode."""
+
+# The MessagePack header of an array, indexed by its length. 0xc0 is the encoding of None.
 _ARRAY_HEADERS: Final = tuple(
     msgspec.msgpack.encode([None] * count).removesuffix(b"\xc0" * count)
     for count in range(ROWS_PER_FRAME + 1)
 )
-"""The MessagePack header of an array, indexed by its length. ``0xc0`` is the encoding of None."""
+
 _encoder = msgspec.msgpack.Encoder()
 
 

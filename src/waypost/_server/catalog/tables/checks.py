@@ -20,8 +20,7 @@ from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import discard_from
 from waypost.model import Health, InstanceId, InstanceKey, Revision, ServiceName, Silence
 
-States = tuple[CheckState, ...]
-"""All checks of one instance or node, sorted by check id."""
+States = tuple[CheckState, ...]  # All checks of one instance or node, sorted by check id.
 
 
 class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
@@ -32,12 +31,9 @@ class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
 
     declared: Health
     why: str
-    checks: States
-    """The instance's own checks. Node checks are stored in ``CheckTable.nodes``."""
-    node: NodeName = ""
-    """The node that the instance runs on. ``CheckTable.put`` sets this field."""
-    is_evicted: bool = False
-    """Whether silent checks make the instance critical. The flag lasts until none is silent."""
+    checks: States  # The instance's own checks. Those of its node are in `CheckTable.nodes`.
+    node: NodeName = ""  # Where the instance runs. `CheckTable.put` sets this.
+    is_evicted: bool = False  # Silent checks make the instance critical, until none is silent.
 
 
 class CheckTable:
@@ -71,34 +67,35 @@ class CheckTable:
     def __init__(self) -> None:
         self.instances: dict[InstanceKey, CheckedInstance] = {}
         self.nodes: dict[NodeName, States] = {}
-        self.revision: Revision = 0
-        """The revision of the latest change to any check, including removals."""
-        self.revisions: dict[ServiceName, Revision] = {}
-        """For each service, the revision of the latest change to its checks or nodes."""
-        self.count = 0
-        self.timed_out: dict[ServiceName, dict[InstanceId, bool]] = {}
-        """A derived index of the instances that have a check with ``has_timed_out``.
+        self.revision: Revision = 0  # The latest change to any check, including removals.
 
-        The inner dicts are sets whose values are always True, here and in ``_by_check_id``.
-        """
+        # For each service, the latest change to its checks or nodes.
+        self.revisions: dict[ServiceName, Revision] = {}
+
+        self.count = 0
+
+        # A derived index of the instances that have a check with `has_timed_out`. The inner dicts
+        # are sets whose values are always True, here and in `_by_check_id`.
+        self.timed_out: dict[ServiceName, dict[InstanceId, bool]] = {}
+
+        # A derived index from (node, check id) to the instances that have such a check.
         self._by_check_id: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
-        """A derived index from (node, check id) to the instances that have such a check."""
 
         # The remaining attributes only inform other modules of changes.
+
+        # The instances and nodes whose checks have changed, or None if tracking is disabled.
+        # `features.checks.roster` reads the keys, and then assigns an empty dict. Its first
+        # assignment enables tracking.
         self.changed: dict[InstanceKey | NodeName, None] | None = None
-        """The instances and nodes whose checks have changed, or None if tracking is disabled.
 
-        ``features.checks.roster`` reads the keys, and then assigns an empty dict. Its first
-        assignment enables tracking.
-        """
+        # A cache, which is not replicated, where `features.agents.sessions` stores a random version
+        # per node. The table only invalidates it: a node's version is removed when the node's
+        # checks, its instances or their checks change.
         self.versions: dict[NodeName, bytes] = {}
-        """A cache for ``features.agents.sessions``, which stores a random version per node here.
 
-        The table only invalidates the cache. It removes a node's version when the node's checks,
-        its instances or their checks change. The cache is not replicated.
-        """
+        # What `reported_at` returns for the revision `_reported_revision`.
         self._reported: dict[CheckKey, bool] = {}
-        """The dict that ``reported_at`` returns for the revision ``_reported_revision``."""
+
         self._reported_revision: Revision = 0
 
     def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:

@@ -24,8 +24,7 @@ class _Overlay[K, V](MutableMapping[K, V]):
     def __init__(self, under: Mapping[K, V], wrap: Callable[[V], V] | None) -> None:
         self._under = under
         self._wrap = wrap
-        self._own: dict[K, V | None] = {}
-        """The local changes. A value of None marks a deleted key."""
+        self._own: dict[K, V | None] = {}  # The local changes. None marks a deleted key.
         self._count = len(under)
 
     def get(self, key: K, default: Any = None) -> Any:

@@ -26,16 +26,14 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: SessionId
     exit_code: int | None
     failure: str
-    since_ms: int
-    """The cluster time at which the run started or ended."""
-    time_ms: int
-    """The same moment in Unix time."""
-    due_in_ms: int | None = None
-    """The time from that moment until the next run of a scheduled job is due."""
+    since_ms: int  # The cluster time at which the run started or ended.
+    time_ms: int  # The same moment in Unix time.
+    due_in_ms: int | None = None  # From that moment until the next run of a scheduled job is due.
+
+    # The crashes in a row of a worker's version on this host, including this run's.
     crashes: int = 0
-    """The crashes in a row of a worker's version on this host, including that of this run."""
-    first_crash_ms: int = 0
-    """The cluster time of the first of those crashes."""
+
+    first_crash_ms: int = 0  # The cluster time of the first of those crashes.
 
 
 class DeclarationTable:
@@ -52,11 +50,10 @@ class DeclarationTable:
         self.workers: dict[ServiceName, DeclaredWorker] = {}
         self.jobs: dict[ServiceName, DeclaredJob] = {}
         self.runs: dict[ServiceName, tuple[Run, ...]] = {}
-        self.sources: dict[EntryKey, EntrySource] = {}
-        """The source of each declaration, and of the identities and trust rules that have one.
 
-        Code that deletes an identity or a trust rule must also delete its source.
-        """
+        # The source of each declaration, and of the identities and trust rules that have one. Code
+        # that deletes an identity or a trust rule must also delete its source.
+        self.sources: dict[EntryKey, EntrySource] = {}
 
     def of(self, name: ServiceName) -> DeclaredService:
         """Return the declaration of a service, or the defaults if it has none."""

@@ -7,8 +7,7 @@ import msgspec
 
 from waypost.model import Revision
 
-EVENTS_MAX: Final = 256
-"""The number of recent events to keep. Consul keeps the same number."""
+EVENTS_MAX: Final = 256  # Consul keeps the same number of recent events.
 
 
 class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -20,8 +19,7 @@ class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     node: str
     service: str
     tag: str
-    number: int
-    """The sequence number of the event, starting at 1."""
+    number: int  # Events are numbered in sequence, from 1.
     revision: Revision
 
 

@@ -18,25 +18,24 @@ from waypost._base.protocol.access.trust_rules import TrustRule, rule_name_of
 from waypost._base.protocol.native.commands import IDENTITY_CHANGED, ActFor, Refused
 from waypost.model import Revision
 
+# The logouts that are remembered per identity. A person needs fewer in one day. At the limit, the
+# oldest logout also ends every session of the identity that began before it.
 LOGOUTS_MAX: Final = 32
-"""The number of logouts that are remembered per identity. A person needs fewer in one day.
 
-At the limit, the oldest logout also ends every session of the identity that began before it.
-"""
+# How long a logout is remembered after its session has expired, in case a node's clock is late.
 _CLOCK_SKEW_MS: Final = 3_600_000
-"""How long a logout is remembered after its session has expired, in case a node's clock is late."""
-_RETAINED_MS: Final = 30 * 86_400_000
-"""How long an expired token from ``waypost allow`` is recognized. It covers a monthly job."""
-_WORKLOAD_RETAINED_MS: Final = 3_600_000
-"""How long a workload's expired token is recognized, which also keeps its identity in the table.
 
-Silent instances are kept for the same time by default.
-"""
+# How long an expired token from `waypost allow` is recognized. It covers a monthly job.
+_RETAINED_MS: Final = 30 * 86_400_000
+
+# How long a workload's expired token is recognized, which also keeps its identity in the table.
+# Silent instances are kept for the same time by default.
+_WORKLOAD_RETAINED_MS: Final = 3_600_000
 
 _latest_expiry_ms: Final = attrgetter("latest_ms")
 
+# The Unix time in milliseconds at which a console session expires, and its random nonce.
 ConsoleSession = tuple[int, int]
-"""The Unix time in milliseconds at which a console session expires, and its random nonce."""
 
 
 class IdentityTable:
@@ -63,40 +62,35 @@ class IdentityTable:
 
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
-        self.by_token_hash: dict[bytes, str] = {}
-        """The identity name for the hash of each valid token."""
-        self.by_expired_hash: dict[bytes, str] = {}
-        """The identity name for the hash of each expired token."""
-        self._ends_ms: dict[str, int] = {}
-        """The time at which the first token of each identity expires, if one does."""
+        self.by_token_hash: dict[bytes, str] = {}  # The identity's name for each valid token.
+        self.by_expired_hash: dict[bytes, str] = {}  # The identity's name for each expired token.
+        self._ends_ms: dict[str, int] = {}  # When each identity's first token expires, if one does.
+
+        # When each identity's first expired token is forgotten.
         self._forgets_ms: dict[str, int] = {}
-        """The time at which the first expired token of each identity is forgotten."""
-        self._with_namespace = 0
-        """The number of identities that have a default namespace."""
+
+        self._with_namespace = 0  # The number of identities that have a default namespace.
         self.rules: dict[str, TrustRule] = {}
-        self.revoked: set[str] = set()
-        """The names of the identities with ``is_revoked``."""
+        self.revoked: set[str] = set()  # The names of the identities with `is_revoked`.
         self.identities_by_rule: Counter[str] = Counter()
-        self.tokens_by_rule: Counter[str] = Counter()
-        """The number of valid tokens of each trust rule."""
+        self.tokens_by_rule: Counter[str] = Counter()  # The valid tokens of each trust rule.
         self.expired_by_rule: Counter[str] = Counter()
         self.is_enforced = False
-        self.revision: Revision = 0
-        """The revision of the latest change, or 0 if no identity has ever existed."""
-        self.has_admin = False
-        """Whether at least one admin has a token that never expires."""
-        self.next_end_ms = 0
-        """The cluster time at which the next credential expires, or 0 if none will expire."""
-        self.next_forget_ms = 0
-        """The cluster time at which the next expired token is forgotten, or 0 if there is none."""
-        self.callers_version = object()
-        """A marker that lets readers detect that the permitted callers may have changed.
+        self.revision: Revision = 0  # The latest change, or 0 if no identity has ever existed.
+        self.has_admin = False  # At least one admin has a token that never expires.
 
-        It is replaced with a new object when an identity is added or removed, and when its stamp or
-        the result of ``calls_of`` changes.
-        """
+        # The cluster time at which the next credential expires, or 0 if none will.
+        self.next_end_ms = 0
+
+        # The cluster time at which the next expired token is forgotten, or 0 if there is none.
+        self.next_forget_ms = 0
+
+        # Lets readers detect that the permitted callers may have changed. It is replaced when an
+        # identity is added or removed, and when its stamp or the result of `calls_of` changes.
+        self.callers_version = object()
+
+        # The console sessions that each identity has ended, oldest first.
         self.logouts: dict[str, tuple[ConsoleSession, ...]] = {}
-        """The console sessions that each identity has ended, oldest first."""
 
     @property
     def has_namespaces(self) -> bool:

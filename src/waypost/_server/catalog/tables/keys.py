@@ -31,23 +31,19 @@ import msgspec
 from waypost._server.indexes import discard_from
 from waypost.model import Revision
 
-PAIR_BYTES: Final = 256
-"""The approximate memory overhead of a pair, in addition to its key and value."""
+PAIR_BYTES: Final = 256  # The approximate memory overhead of a pair, beyond its key and value.
+
+# Tombstones record deleted keys. Computing the revision of a prefix scans them, so the limit keeps
+# that scan short.
 TOMBSTONES_MAX: Final = 4_096
-"""The maximum number of tombstones, which record deleted keys.
 
-Computing the revision of a prefix scans the tombstones, so the limit keeps that scan short.
-"""
+# When there are too many tombstones, the oldest 1/64 of them are dropped together, which amortizes
+# the cost of finding the oldest.
 _FORGOTTEN_SHARE: Final = 64
-"""When there are too many tombstones, the oldest 1/64 of them are dropped at the same time.
 
-Dropping them in batches amortizes the cost of finding the oldest entries.
-"""
+# A chunk with more pairs is split in half, so that inserting into a chunk and copying it stay
+# cheap.
 _CHUNK_MAX: Final = 1_024
-"""The maximum number of key-value pairs in a chunk.
-
-Larger chunks are split in half, so that inserting into a chunk and copying a chunk stay cheap.
-"""
 
 _key_of = attrgetter("key")
 _revision_of = attrgetter("revision")
@@ -59,10 +55,11 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: str
     value: bytes
     flags: int
+
+    # How many times the key has been locked. Clients can use it as a fencing token.
     lock_index: int
-    """The number of times that the key has been locked. Clients can use it as a fencing token."""
-    holder: str
-    """The id of the lock session that holds the key, or "" if the key is not locked."""
+
+    holder: str  # The id of the lock session that holds the key, or "" if it is not locked.
     created: Revision
     revision: Revision
 
@@ -83,29 +80,26 @@ class KeyTable:
     )
 
     def __init__(self) -> None:
-        self.revision: Revision = 0
-        """The revision of the latest change to any key, including deletions."""
-        self.forgotten: Revision = 0
-        """The revision of the latest deletion whose tombstone was dropped."""
-        self.size = 0
-        """The total size in bytes of all keys and values, plus the overhead per pair."""
-        self.is_read = False
-        """True while a snapshot is reading this table.
+        self.revision: Revision = 0  # The latest change to any key, including deletions.
+        self.forgotten: Revision = 0  # The latest deletion whose tombstone was dropped.
+        self.size = 0  # The bytes of all keys and values, plus the overhead per pair.
 
-        During that time, a chunk must be copied before it is modified.
-        """
+        # While a snapshot is reading this table, a chunk must be copied before it is modified.
+        self.is_read = False
+
         self._by_key: dict[str, Pair] = {}
+
+        # The lower bound of each chunk's keys. After a deletion, that key may no longer exist.
         self._starts: list[str] = []
-        """The lower bound of each chunk's keys. After a deletion, that key may no longer exist."""
+
         self._chunks: list[list[Pair]] = []
+
+        # The highest revision in each chunk, or 0 if a change has made it unknown.
         self._latest: list[Revision] = []
-        """The highest revision in each chunk, or 0 if a change has made it unknown."""
-        self._held: dict[str, dict[str, None]] = {}
-        """The locked keys, by the id of the lock session that holds them."""
-        self._tombstones: dict[str, Revision] = {}
-        """The tombstones of deleted keys and prefixes, oldest first."""
-        self._tombstone_keys: list[str] = []
-        """The keys of ``_tombstones`` in sorted order, for searches by prefix."""
+
+        self._held: dict[str, dict[str, None]] = {}  # The locked keys, by their lock session's id.
+        self._tombstones: dict[str, Revision] = {}  # Deleted keys and prefixes, oldest first.
+        self._tombstone_keys: list[str] = []  # Sorted, for searches by prefix.
 
     def __len__(self) -> int:
         return len(self._by_key)

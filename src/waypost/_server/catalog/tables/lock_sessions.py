@@ -9,24 +9,16 @@ from waypost._base.protocol.native.commands import OpenLockSession
 from waypost._server.indexes import discard_from
 from waypost.model import Revision, ServiceName
 
-_SEPARATOR: Final = "\0"
-"""The character between the service and the check id in the result of ``bound_check``."""
-_DELAYS_RETAINED_MIN: Final = 64
-"""The number of stored lock delays above which expired delays are removed.
-
-A smaller table uses too little memory to be worth pruning.
-"""
+_SEPARATOR: Final = "\0"  # Between the service and the check id in the result of `bound_check`.
+_DELAYS_RETAINED_MIN: Final = 64  # Expired delays are not worth pruning from a smaller table.
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str
     name: str
-    node: str
-    """The name of the machine or agent that the client specified when it opened the session."""
-    ttl_ms: int
-    """The TTL, or 0 if the lock session lasts until it is closed. See ``LEASE_TTLS``."""
-    behavior: Literal["release", "delete"]
-    """Whether the held keys are released or deleted when the lock session ends."""
+    node: str  # The machine or agent that the client named when it opened the session.
+    ttl_ms: int  # 0 if the lock session lasts until it is closed. See `LEASE_TTLS`.
+    behavior: Literal["release", "delete"]  # What happens to the held keys when the session ends.
     lock_delay_ms: int
     node_checks: tuple[str, ...]
     service_checks: tuple[str, ...]
@@ -42,15 +34,17 @@ class LockSessionTable:
     __slots__ = ("_by_id", "_delays", "_prune_above", "dependent", "revision")
 
     def __init__(self) -> None:
-        self.revision: Revision = 0
-        """The revision at which a lock session was last opened or closed."""
+        self.revision: Revision = 0  # When a lock session was last opened or closed.
         self._by_id: dict[str, LockSession] = {}
+
+        # The ids of the lock sessions that depend on a check, grouped by node.
         self.dependent: dict[NodeName, dict[str, None]] = {}
-        """The ids of the lock sessions that depend on a check, grouped by node."""
+
+        # The cluster time at which each key's lock delay ends. Some may have expired.
         self._delays: dict[str, int] = {}
-        """The cluster time at which each key's lock delay ends. Some may have expired."""
+
+        # The size of `_delays` above which its expired entries are removed.
         self._prune_above = _DELAYS_RETAINED_MIN
-        """The size of ``_delays`` above which its expired entries are removed."""
 
     def __len__(self) -> int:
         return len(self._by_id)

@@ -14,11 +14,9 @@ from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import discard_from
 from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
 
+# Limits the services whose order of arrival is recorded per node. A service keeps its place after
+# its instances are gone, so the list would otherwise grow forever.
 ARRIVALS_MAX: Final = 16
-"""The maximum number of services whose order of arrival is recorded per node.
-
-A service keeps its place after its instances are gone, so the list would otherwise grow forever.
-"""
 
 
 class Arrivals(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -28,14 +26,12 @@ class Arrivals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service keeps its place until the node has no instances, so a restart does not lose it.
     """
 
-    revision: Revision = 0
-    """The revision at which the node got its first instance, or 0 if that was not recorded."""
+    revision: Revision = 0  # When the node got its first instance, or 0 if that was not recorded.
     services: tuple[ServiceName, ...] = ()
 
 
 _UNRECORDED: Final = Arrivals()
-_REGISTERED_FIRST: Final = -1
-"""A sort key that precedes every revision."""
+_REGISTERED_FIRST: Final = -1  # A sort key that precedes every revision.
 
 
 class NodeTable:
@@ -49,16 +45,16 @@ class NodeTable:
 
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
-        self.revision: Revision = 0
-        """The revision of the latest change to any node entry, including removals."""
+        self.revision: Revision = 0  # The latest change to any node entry, including removals.
         self.arrivals: dict[NodeName, Arrivals] = {}
+
+        # For each node and instance id, the sorted services that have such an instance there.
         self._instances: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
-        """For each node and instance id, the sorted services that have such an instance there."""
+
         self._names_by_id: dict[str, dict[NodeName, None]] = {}
-        """The names of the entries that have each node id."""
+
+        # For case-insensitive lookups: the mixed-case spellings of each lowercase name.
         self._mixed_case: dict[NodeName, dict[NodeName, None]] = {}
-        """An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
-        """
 
     def set_entry(self, name: NodeName, entry: NodeEntry | None) -> None:
         """Store a node's entry, or remove it if ``entry`` is None."""

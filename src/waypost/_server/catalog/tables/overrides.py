@@ -12,28 +12,29 @@ from waypost.model import InstanceKey, ServiceName, namespace_of
 
 NO_VALUES: Final = OperatorValues()
 
+# The host, namespace and service that a drain covers. An empty namespace or service means any.
 HostKey = tuple[str, str, ServiceName]
-"""The host, namespace and service that a drain covers. An empty namespace or service means any."""
 
 
 class DrainedHost(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The drain of a host, which the instances that arrive there inherit."""
 
     why: str
+
+    # The cluster time at which the drain began, or was last seen with a drained instance.
     used_ms: int
-    """The cluster time at which the drain began, or was last seen with a drained instance."""
 
 
 class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An operator's values for one instance, and the provider's values below them."""
 
     values: OperatorValues
-    provided: Register | None
-    """The instance and health that the provider last sent, or None if the instance is gone."""
+    provided: Register | None  # What the provider last sent, or None if the instance is gone.
+
+    # The last host, so that an operator can undo a drain while the instance is gone.
     host: str = ""
-    """The instance's last host, so that an operator can undo a drain while the instance is gone."""
-    removed_ms: int = 0
-    """The cluster time at which the instance was removed, if it is gone."""
+
+    removed_ms: int = 0  # The cluster time at which the instance was removed, if it is gone.
 
 
 class OverrideTable:
@@ -49,8 +50,10 @@ class OverrideTable:
 
     def __init__(self) -> None:
         self.layers: dict[InstanceKey, Layer] = {}
+
+        # The cluster time at which each instance was removed, or its retention was extended.
         self.gone: dict[InstanceKey, int] = {}
-        """The cluster time at which each instance was removed, or its retention was extended."""
+
         self.hosts: dict[HostKey, DrainedHost] = {}
 
     def overlaid(self) -> OverrideTable:

@@ -17,14 +17,12 @@ from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Rejected
 from waypost.model import InstanceKey
 
+# Identifies something that counts toward a quota: an instance by (service, instance id), and a key,
+# node, session or lock session by (kind, id). Each kind starts with a NUL character, so it cannot
+# be a service name.
 Resource = tuple[str, str]
-"""The identifier of a resource that counts toward a quota.
 
-An instance is identified by (service, instance id). A key, node, session or lock session is
-identified by (kind, id). Each kind starts with a NUL character, so it cannot be a service name.
-"""
-NODE: Final = "\0node"
-"""The kind of a node, whose usage includes its entry and its own checks."""
+NODE: Final = "\0node"  # A node's usage includes its entry and its own checks.
 KEY: Final = "\0key"
 SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
@@ -32,8 +30,9 @@ OVERRIDE: Final = "\0override"
 HOST_DRAIN: Final = "\0host drain"
 ROUTING: Final = "\0routing"
 DECLARATION: Final = "\0declaration"
+
+# The kinds that also have a limit for the whole registry, so their use is counted per tenant.
 _CAPPED: Final = frozenset((KEY, LOCK_SESSION, NODE))
-"""The kinds that also have a limit for the whole registry, so their use is counted per tenant."""
 
 
 def override_resource(key: InstanceKey) -> Resource:
@@ -61,8 +60,8 @@ class Share(msgspec.Struct, array_like=True, gc=False):
         self.bytes += after.bytes - before.bytes
 
 
+# The usage of a resource that has no owner. It is compared by identity, and never modified.
 _NOTHING: Final = Share("")
-"""The usage of a resource that has no owner. It is compared by identity, and never modified."""
 
 
 class OwnerTable:
@@ -71,19 +70,20 @@ class OwnerTable:
     __slots__ = ("_by_kind", "_resources", "_rule_totals", "owned", "totals")
 
     def __init__(self) -> None:
+        # The usage of each resource. Do not mutate the values, because a snapshot may be reading
+        # them.
         self.owned: dict[Resource, Share] = {}
-        """The quota usage of each resource.
 
-        Do not mutate the values, because a snapshot may be reading them.
-        """
-        self.totals: dict[str, Share] = {}
-        """The total usage of each identity that owns a resource."""
+        self.totals: dict[str, Share] = {}  # The usage of each identity that owns a resource.
+
+        # The resources of each identity, in the same order as in `owned`.
         self._resources: dict[str, dict[Resource, None]] = {}
-        """The resources of each identity, in the same order as in ``owned``."""
+
+        # The total of each tenant that has subjects. Any other tenant is a single identity.
         self._rule_totals: dict[str, Share] = {}
-        """The total of each tenant that has subjects. Any other tenant is a single identity."""
+
+        # The usage of each tenant and kind in `_CAPPED`. See `held_by_tenant`.
         self._by_kind = Counter[tuple[str, str]]()
-        """The usage of each tenant and kind in ``_CAPPED``. See ``held_by_tenant``."""
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)

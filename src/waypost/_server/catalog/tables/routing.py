@@ -16,25 +16,21 @@ from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import pack
 from waypost.model import Revision, ServiceName
 
+# Limits the encoded changes. About 700 rollouts of four steps fit, or 20 of the largest rules.
 HISTORY_BYTES_MAX: Final = 2 << 20
-"""The encoded size of the retained changes.
-
-It fits about 700 rollouts with four steps each, or 20 of the largest rules.
-"""
 
 
 class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A change to either the routing rule or the call settings of a service."""
 
     revision: Revision
-    time_ms: int
-    """The Unix time according to the leader's clock."""
+    time_ms: int  # Unix time on the leader's clock.
     service: ServiceName
     author: Author
-    rule: RoutingRule | None
-    """The rule after the change, without its URLs and callers, or None if it was removed."""
+    rule: RoutingRule | None  # The new rule without its URLs and callers, or None if removed.
+
+    # The new call settings, if they changed. `rule` then has no meaning.
     calls: CallSettings | None = None
-    """The call settings after a change to them. ``rule`` then has no meaning."""
 
 
 class RuleHistory:
@@ -48,8 +44,7 @@ class RuleHistory:
     def __init__(self) -> None:
         self.changes: deque[RuleChange] = deque()
         self.floor: Revision = 0
-        self.floor_ms = 0
-        """The Unix time of the newest change that was dropped."""
+        self.floor_ms = 0  # The Unix time of the newest change that was dropped.
         self._size = 0
 
     def add(self, change: RuleChange) -> None:

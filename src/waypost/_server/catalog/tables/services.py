@@ -31,8 +31,7 @@ class ServiceEntry(Mapping[InstanceId, Record]):
     def __init__(self, name: ServiceName) -> None:
         self.name = name
         self.rows: dict[InstanceId, Row] = {}
-        self.revision: Revision = 0
-        """The revision of the latest change to the instances or the rule, including removals."""
+        self.revision: Revision = 0  # The latest change to an instance or the rule, even a removal.
 
     def __getitem__(self, instance_id: InstanceId) -> Record:
         return unpack(self.rows[instance_id])
@@ -82,17 +81,20 @@ class ServiceTable:
 
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = {} if by_name is None else by_name
+
+        # The set of the instances that `Record.suspect` marks.
         self.silent: dict[InstanceKey, None] = {}
-        """The instances that have gone silent, which ``Record.suspect`` marks. Used as a set."""
+
         self.instance_count = sum(map(len, self.by_name.values()))
+
+        # The snapshots in progress, which need a copy of a service before it changes.
         self.captures: list[Capture[ServiceName, ServiceEntry]] = []
-        """The snapshots in progress, which need a copy of a service before it changes."""
+
+        # The changes of the log entry being applied.
         self.changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
-        """The changes of the log entry being applied, each as (service, kind, author, row)."""
-        self.changed: dict[ServiceName, None] = {}
-        """The services affected by ``changes``."""
-        self.author = Author()
-        """The author of the write being applied. Each write has its own object."""
+
+        self.changed: dict[ServiceName, None] = {}  # The services affected by `changes`.
+        self.author = Author()  # The author of the current write. Each write has its own object.
 
     def overlaid(self) -> ServiceTable:
         """Return a copy-on-write view of the table for the dry run of a transaction."""

@@ -22,27 +22,20 @@ from waypost._server.catalog.tables.copy_on_write import Capture
 from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
+# Starts the ids of sessions that are kept alive by renewals instead of a connection. Such a session
+# becomes suspect if it is not renewed within its grace period, provided that the grace period is
+# shorter than the lease.
 LEASE_PREFIX = "lease:"
-"""The id prefix of sessions that are kept alive by renewals instead of a connection.
 
-Such a session becomes suspect if it is not renewed within its grace period, provided that the grace
-period is shorter than the lease.
-"""
-SHARDS = 256
-"""The number of shards in the session table.
+SHARDS = 256  # With a million sessions, each shard holds about 4,000.
 
-With a million sessions, each shard holds about 4,000 sessions.
-"""
+# The length that `Session.held` must exceed before its stale entries are removed. Sessions with
+# only a few instances rarely reach it, so they avoid the cost of pruning.
 HELD_ROOM_MIN = 64
-"""The length that ``Session.held`` must exceed before its stale entries are removed.
 
-Sessions with only a few instances rarely reach this length, so they avoid the cost of pruning.
-"""
+# Limits the interned node names and durations. Clients choose these values, so the cache could
+# otherwise grow without limit.
 _SHARED_MAX = 1_024
-"""The maximum number of node names and durations to intern.
-
-Clients choose these values, so the cache could otherwise grow without limit.
-"""
 
 
 class Session(Struct, frozen=True, gc=False):
@@ -50,23 +43,20 @@ class Session(Struct, frozen=True, gc=False):
 
     id: SessionId
     node: str
-    attachment: Attachment
-    """A number that identifies the session's current connection.
 
-    Commands that refer to an earlier connection are ignored.
-    """
+    # Numbers the current connection. Commands that refer to an earlier one are ignored.
+    attachment: Attachment
+
     ttl_ms: int
     grace_ms: int
-    held: list[str]
-    """The instances registered with this session, as alternating service names and instance ids.
 
-    The list may contain stale entries, so readers must check each instance's record. Entries are
-    pruned only when the list grows longer than ``held_room``, so removing an instance costs nothing
-    here. A list is also compact: for a session with one instance it needs 88 bytes, while a dict
-    needs 290.
-    """
-    held_room: int
-    """The length of ``held`` above which its stale entries are pruned."""
+    # The session's instances, as alternating service names and instance ids. Entries may be stale,
+    # so readers must check each instance's record. They are pruned only when the list grows longer
+    # than `held_room`, so removing an instance costs nothing here. A list is also compact: for one
+    # instance it needs 88 bytes, while a dict needs 290.
+    held: list[str]
+
+    held_room: int  # The length of `held` above which its stale entries are pruned.
 
 
 class _SharedValues(dict[str | int, Any]):
@@ -82,11 +72,14 @@ class SessionTable:
     def __init__(self) -> None:
         self.shards: list[dict[SessionId, Session]] = [{} for _ in range(SHARDS)]
         self.captures: list[Capture[int, list[Session]]] = []
+
+        # For each node, the ids of its sessions in each shard.
         self._by_node: dict[str, list[dict[SessionId, None]]] = {}
-        """For each node, the ids of its sessions in each shard."""
+
         self._count = 0
+
+        # Returns an equal node name or duration that sessions can share.
         self.shared = _SharedValues().__getitem__
-        """A function that returns an equal node name or duration that sessions can share."""
 
     def __len__(self) -> int:
         return self._count

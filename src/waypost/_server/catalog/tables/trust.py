@@ -15,20 +15,16 @@ from waypost.errors import Invalid, Rejected
 class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The permission for one machine to join the cluster before ``until_ms``."""
 
-    name: str
-    """The name that the joining node must have, or "" to allow any name."""
+    name: str  # The name that the joining node must have, or "" to allow any name.
     until_ms: int
-    node_key: bytes = b""
-    """The key of the node that used the invite.
 
-    The key is stored so that this node, but no other, can use the invite again to retry.
-    """
+    # The key of the node that used the invite. That node, but no other, can use it again to retry.
+    node_key: bytes = b""
 
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
-    nid: int
-    """The node id, or 0 if the node had not generated it yet."""
+    nid: int  # 0 if the node had not generated its id yet.
     is_invited: bool
 
 
@@ -43,26 +39,16 @@ class _Member(Protocol):
 class Trust(msgspec.Struct, frozen=True, array_like=True):
     """The struct is immutable. It is small and rarely changes, so copying it is cheap."""
 
+    # The fingerprint of the current cluster secret. Empty if the cluster has no secret, or still
+    # uses its original one.
     fingerprint: str = ""
-    """The fingerprint of the current cluster secret.
 
-    The fingerprint is empty if the cluster has no secret or still uses its original secret.
-    """
-    previous: str = ""
-    """The previous fingerprint while a secret rotation is in progress."""
-    is_secured: bool = False
-    """True if the security mode is "mixed", and False if it is "open".
-
-    The flag is ignored in "enforced" mode.
-    """
-    is_reopened: bool = False
-    """True if an operator has switched a secured registry back to "open"."""
-    invites: dict[bytes, Invite] = {}
-    """The invites, by the SHA-256 hash of their token."""
-    admitted: dict[bytes, AdmittedNode] = {}
-    """The admitted nodes, by key."""
-    dismissed: dict[bytes, int] = {}
-    """A map from each removed node's key to the configuration epoch of the removal."""
+    previous: str = ""  # The previous fingerprint while a secret rotation is in progress.
+    is_secured: bool = False  # True in "mixed" mode and False in "open". Ignored in "enforced".
+    is_reopened: bool = False  # An operator has switched a secured registry back to "open".
+    invites: dict[bytes, Invite] = {}  # By the SHA-256 hash of their token.
+    admitted: dict[bytes, AdmittedNode] = {}  # By the node's key.
+    dismissed: dict[bytes, int] = {}  # The configuration epoch of each removal, by the node's key.
 
     def key_of(self, nid: int, members: Mapping[int, _Member]) -> bytes:
         """Return the key that is recorded for a node, or b"" if there is none yet."""
