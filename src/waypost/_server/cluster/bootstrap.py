@@ -54,24 +54,20 @@ from waypost._server.transport.port import NativePort
 from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_cause
 from waypost.model._limits import REQUEST_BYTES_MAX
 
+# Excludes the name lookup. A request takes three round trips with TLS, and the peer may be busy
+# starting up.
 REQUEST_TIMEOUT_S: Final = 3.0
-"""The timeout for one bootstrap request, excluding the name lookup.
 
-The request takes three round trips with TLS, and the peer may be busy starting up.
-"""
-INVITE_TIMEOUT_S: Final = 20.0
-"""The timeout for redeeming an invite, which waits for a commit that slow disks may delay."""
+INVITE_TIMEOUT_S: Final = 20.0  # Redeeming an invite waits for a commit that slow disks may delay.
 
 log = logging.getLogger("waypost.cluster")
 
-RETRY_S: Final = 0.2
-"""The interval between bootstrap requests to a peer. A longer interval would slow the first start.
-"""
-_LOG_EVERY_S: Final = 5.0
-"""How often a node logs that it is still waiting for its peers.
+RETRY_S: Final = 0.2  # Between requests to a peer. A longer wait would slow the first start.
 
-A normal bootstrap finishes within this interval, so it produces no warning.
-"""
+# How often a node logs that it is still waiting for its peers. A normal bootstrap finishes sooner,
+# so it produces no warning.
+_LOG_EVERY_S: Final = 5.0
+
 _OTHER_SECRET: Final = (
     "That node has a different cluster secret. Create the secret only once, and give every node a "
     "copy of it with --secret-file."
@@ -88,13 +84,12 @@ class NewNode(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     nid: int
     address: str
-    members: dict[str, str]
-    """The address of each node in the initial cluster by name, or empty if ``--join`` is used."""
-    seeds: tuple[str, ...] = ()
-    """The addresses of existing cluster nodes to join (``--join``)."""
+    members: dict[str, str]  # The initial cluster's addresses by name, or empty with `--join`.
+    seeds: tuple[str, ...] = ()  # The addresses of existing nodes to join (`--join`).
     engine: str = "raft"
+
+    # Whether a cluster that this node helps to create must require authentication.
     must_be_secured: bool = False
-    """Whether a cluster that this node helps to create must require authentication."""
 
 
 class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,16 +98,13 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     epoch: Epoch
     released: bool
-    addresses: dict[int, str] = {}
-    """The node addresses that the responding peer reported, by node id."""
-    bootstraps_secured: bool
-    """True if the cluster must enable authentication before this node serves clients."""
-    initial_version: int = 0
-    """The first cluster version if this node created the cluster, and otherwise 0."""
+    addresses: dict[int, str] = {}  # By node id, as the responding peer reported them.
+    bootstraps_secured: bool  # The cluster must enable authentication before this node serves.
+    initial_version: int = 0  # The first cluster version if this node created the cluster, else 0.
 
 
+# Writes the result to disk, and returns once it is durable.
 Commit = Callable[[BootstrapResult], None]
-"""A callback that writes a ``BootstrapResult`` to disk and returns once the write is durable."""
 
 
 async def find_cluster(node: NewNode, port: NativePort, commit: Commit) -> BootstrapResult:
@@ -155,14 +147,15 @@ class _ClusterSearch:
         self.keys = keys
         self.outcome: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
         self._commit = commit
+
+        # The peers that have reported having no cluster, by name.
         self._without_cluster: dict[str, _Candidate] = {}
-        """The node id and key of each peer that has reported having no cluster, by name."""
-        self._problems: dict[str, str] = {}
-        """The latest error of each polled address, for ``waiting_message``."""
-        self._common_version = NEWEST
-        """The highest cluster version that all peers have reported to support."""
+
+        self._problems: dict[str, str] = {}  # Each address's latest error, for `waiting_message`.
+        self._common_version = NEWEST  # The highest cluster version that all peers support so far.
+
+        # Whether any initial member has reported that it requires authentication.
         self._must_be_secured = node.must_be_secured
-        """Whether any initial member has reported that it requires authentication."""
 
     @property
     def request_frame(self) -> bytes:
@@ -400,8 +393,9 @@ async def redeem_invite(address: Address, fingerprint: str, invited: Invited) ->
 
 class _SingleRequestConnection(asyncio.Protocol):
     def __init__(self) -> None:
+        # The received data. An empty chunk means that the connection has closed.
         self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
-        """The received data. An empty chunk means that the connection has closed."""
+
         self._transport: asyncio.Transport | None = None
 
     async def send_request[T](self, request_frame: bytes, decode: Callable[[bytes], T]) -> T:

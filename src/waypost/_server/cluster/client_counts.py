@@ -31,69 +31,55 @@ from waypost._server.transport.peers import Peers
 
 log = logging.getLogger("waypost.cluster")
 
+# How long the set of nodes must be unchanged before clients are rebalanced. It should exceed the
+# time between the restarts of a rolling restart, so that rebalancing waits until that has finished.
 QUIET_NS: Final = 20_000_000_000
-"""How long the set of nodes must be unchanged before clients are rebalanced.
 
-The value should exceed the time between node restarts in a rolling restart, so that rebalancing
-waits until the restart has finished.
-"""
+# The maximum age of a peer's client count. Peers report every second, and no more clients are moved
+# to one that misses three reports.
 REPORT_NS: Final = 3_000_000_000
-"""The maximum age of the client count that a peer reported.
 
-Peers report every second. If a peer misses three reports, no more clients are moved to that peer.
-"""
+# Clients are rebalanced if a node's count deviates from the average by more than this fraction. The
+# margin allows for normal fluctuations.
 DEVIATION_MAX: Final = 0.1
-"""The deviation of a node's client count from the average above which clients are rebalanced.
 
-The 10% margin prevents normal fluctuations from triggering a rebalance.
-"""
+# The minimum number of excess or missing clients that triggers a rebalance. A smaller imbalance is
+# not worth forcing clients to reconnect.
 DEVIATION_MIN: Final = 4
-"""The minimum number of excess or missing clients that triggers a rebalance.
 
-A smaller imbalance is not worth forcing clients to reconnect.
-"""
+# A node redirects its excess clients over about this many seconds, to avoid a burst of
+# reconnections.
 STEPS: Final = 12
-"""The approximate number of seconds that a node takes to redirect its excess clients.
 
-Redirecting clients gradually avoids a burst of reconnections.
-"""
+# For all nodes together. A new node may receive all of these clients, and needs up to half of a
+# core for their handshakes.
 MOVES_PER_S_MAX: Final = 200
-"""The number of clients that all nodes together redirect per second.
 
-A new node may receive all of them, and needs up to half of a core for their handshakes.
-"""
-
+# The longest round trip to a learner that is offered to clients. The zones of a region are a few
+# milliseconds apart. A learner in another region serves the clients that are configured with its
+# address.
 NEAR_NS: Final = 20_000_000
-"""The longest round trip to a learner that is offered to clients.
 
-The zones of a region are a few milliseconds apart. A learner in another region serves the clients
-that are configured with its address.
-"""
+# How long a node that has fallen silent may still have clients. Python clients and agents move
+# within seconds. The rest allows for clients that wait for a keepalive to time out.
 MISSING_NS: Final = 60_000_000_000
-"""How long a node that has fallen silent may still have clients.
 
-Python clients and agents move within seconds. The rest allows for clients that wait for a keepalive
-to time out.
-"""
+# How long a learner that has disappeared without stopping is still listed. The time is long enough
+# for an alert. It is limited because a learner can be discarded without telling the cluster.
 LOST_NS: Final = 15 * 60 * 1_000_000_000
-"""How long a learner that has disappeared without stopping is still listed.
-
-The time is long enough for an alert. It is limited because a learner can be discarded without
-telling the cluster.
-"""
 
 
 class ClientRebalance:
     def __init__(self, random: Callable[[], float]) -> None:
         """``random`` must return numbers in [0, 1)."""
         self._random = random
+
+        # The client count of each peer and the time of its report, by address.
         self._reports: dict[str, tuple[int, int]] = {}
-        """The client count of each peer and the time of its report, by address."""
+
         self._peers: frozenset[str] = frozenset()
-        self._quiet_since_ns = 0
-        """The time at which ``_peers``, the addresses with a recent report, last changed."""
-        self._pace = 0
-        """The number of clients to move per second, or 0 if no rebalance is under way."""
+        self._quiet_since_ns = 0  # When `_peers`, the addresses with a recent report, last changed.
+        self._pace = 0  # The clients to move per second, or 0 if no rebalance is under way.
 
     def reported(self, address: str, clients: int, now_ns: int) -> None:
         self._reports[address] = clients, now_ns
@@ -172,8 +158,7 @@ class Learners:
     """One node's knowledge of which learners may have clients, and which should get more."""
 
     def __init__(self) -> None:
-        self._ready: dict[str, ReadyLearner] = {}
-        """The learners that have not stopped, by name."""
+        self._ready: dict[str, ReadyLearner] = {}  # The learners that have not stopped, by name.
 
     def ready(self, hello: PeerHello, now_ns: int) -> None:
         """Record that a learner accepts clients, and forget those that have long been silent."""

@@ -18,16 +18,12 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peer_frames import PeerHello
 from waypost._server.transport.peers import Peers
 
+# The time without contact after which a node is considered unreachable. It equals `CUT_OFF_MS`,
+# which is how long an isolated node takes to conclude that it has lost quorum.
 AWAY_NS: Final = 2_000_000_000
-"""The time without contact after which a node is considered unreachable.
 
-The value equals ``CUT_OFF_MS``, which is how long an isolated node takes to conclude that it has
-lost quorum.
-"""
-_NEVER_HEARD: Final = -1
-"""The ``last_contact_ms`` of a node that has never sent a message to this node."""
-_THIS_NODE: Final = 0
-"""The ``last_contact_ms`` of the node that responds. Clients recognize that node by this value."""
+_NEVER_HEARD: Final = -1  # The `last_contact_ms` of a node that never sent this one a message.
+_THIS_NODE: Final = 0  # The `last_contact_ms` by which clients recognize the responding node.
 
 
 class ClusterStatus:
@@ -47,8 +43,10 @@ class ClusterStatus:
         self._peers = peers
         self._trusted_nodes = trusted_nodes
         self._clock = clock
+
+        # Returns the index up to which each member has itself reported to have the log.
         self._reported_positions = reported_positions
-        """Returns the index up to which each member has itself reported to have the log."""
+
         self._known_learners = known_learners
 
     def state(self) -> ClusterState:

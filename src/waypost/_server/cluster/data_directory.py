@@ -35,8 +35,7 @@ from waypost._server.registry.audit.trail import FOLDER as AUDIT
 from waypost.errors import CorruptData, Invalid, StorageFailed, unsupported_format
 
 IDENTITY: Final = "identity.json"
-FORMAT: Final = 3
-"""The format of the directory. Lower numbers belong to builds that were never released."""
+FORMAT: Final = 3  # Lower numbers belong to builds that were never released.
 _CHECKSUM: Final = re.compile(rb',"checksum":(\d{1,10})}\Z')
 
 _LOG_AND_SNAPSHOTS: Final = ("wal-*.log", "snap-*.snap")
@@ -53,55 +52,43 @@ _FOLDER_FILES: Final = {
     AUDIT: ("*.jsonl",),
     f"{AUDIT}/access": ("*.jsonl",),
 }
-_NO_FILE_TYPE: Final = 0
-"""A file mode that is neither a directory nor a regular file."""
-_BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG
-"""The errors of a link that leads nowhere. Any other error of ``stat`` may pass by itself."""
-_SEARCHED_MAX: Final = 10_000
-"""The number of files searched for another registry, so that a large tree cannot delay a start."""
+_NO_FILE_TYPE: Final = 0  # A file mode that is neither a directory nor a regular file.
 
-CHECK_EVERY_S: Final = 1.0
-"""The interval between checks. Each one wakes a thread, which is costly for an idle node."""
+# The errors of a link that leads nowhere. Any other error of `stat` may pass by itself.
+_BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG
+
+# The number of files searched for another registry, so that a large tree cannot delay a start.
+_SEARCHED_MAX: Final = 10_000
+
+CHECK_EVERY_S: Final = 1.0  # Each check wakes a thread, which is costly for an idle node.
 _SEGMENTS: Final = "wal-*.log"
 _MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
-    cluster: str
-    """The cluster id as 16 hexadecimal digits, or empty until the node has found its cluster."""
+    cluster: str  # The id as 16 hexadecimal digits, or empty until the node has found its cluster.
     node: str
-    nid: int
-    """The node id, which is generated randomly for each new data directory.
+    nid: int  # Random for each new directory, so a node whose directory was wiped is a new node.
+    epoch: Epoch | None = None  # The epoch in which this node joined or bootstrapped.
 
-    A node whose data directory was wiped is therefore treated as a new node.
-    """
-    epoch: Epoch | None = None
-    """The epoch at the time when this node joined or bootstrapped."""
+    # Each node's address by its id, when this node joined. They are stored separately from `epoch`,
+    # because the epoch of a single-node cluster contains no address.
     addresses: dict[int, str] = {}
-    """The address of each node by node id, at the time when this node joined the cluster.
 
-    The addresses are stored separately from ``epoch``, because the epoch of a single-node cluster
-    contains no address.
-    """
-    has_peers: bool = False
-    """Whether the node has peers. If so, a damaged log can be repaired from the peers' logs."""
+    has_peers: bool = False  # If so, a damaged log can be repaired from the peers' logs.
+
+    # True if the node must not serve clients until the new registry has enabled authentication. It
+    # is set if this node created a secured registry, or joined it before that first step.
     bootstraps_secured: bool = False
-    """True if the node must not serve clients until the new registry has enabled authentication.
 
-    The flag is set if this node created a secured registry, or joined it before that first step.
-    """
-    initial_version: int = 0
-    """The first cluster version if this node created the cluster, and otherwise 0."""
-    is_restored: bool = False
-    """True if the directory was created from a backup."""
-    fingerprint: str = ""
-    """The fingerprint of the cluster secret at the last start, or empty if there was no secret."""
+    initial_version: int = 0  # The first cluster version if this node created the cluster, else 0.
+    is_restored: bool = False  # The directory was created from a backup.
+    fingerprint: str = ""  # That of the cluster secret at the last start, or empty without one.
+
+    # The host of another cluster that expects its own member at this address, or else empty. If it
+    # is set, the node refuses to start, because it would be a second registry.
     claimed_by: str = ""
-    """The host of another cluster that expects its own member at this address, or else empty.
-
-    If it is set, the node refuses to start, because it would be a second registry.
-    """
 
 
 def generate_nid() -> int:
@@ -310,8 +297,9 @@ class WatchedDisk(RealDisk):
         self._segments = {name for name in self.names() if fnmatch(name, _SEGMENTS)}
         # Some file systems keep an inode number only while the file is open, so only the segment
         # that is being written is also compared by inode.
+
+        # The name and inode number of the newest segment. The name is "" until one is created.
         self._active: tuple[str, int] = "", 0
-        """The name and inode number of the newest segment. The name is "" until one is created."""
 
     def rename(self, old: str, new: str) -> None:
         self._segments.discard(old)

@@ -40,8 +40,7 @@ from waypost._server.cluster.inspection import (
 )
 from waypost.errors import CorruptData, Invalid
 
-REPLACES_ETCD = "raft"
-"""The engine that replaces etcd when a cluster is recovered after the permanent loss of etcd."""
+REPLACES_ETCD = "raft"  # The engine of a cluster that is recovered after losing etcd for good.
 
 
 class Survivor(msgspec.Struct, frozen=True):
@@ -50,12 +49,9 @@ class Survivor(msgspec.Struct, frozen=True):
     path: Path
     findings: Inspection
     name: str
-    is_taken: bool
-    """True if the node will be a member of the recovered cluster."""
-    why: str
-    """Why the node is excluded and how it can rejoin the cluster, or empty if it is included."""
-    dropped: int
-    """The number of entries in the node's log that the recovery discards."""
+    is_taken: bool  # The node will be a member of the recovered cluster.
+    why: str  # Why the node is excluded and how it can rejoin, or empty if it is included.
+    dropped: int  # The number of entries in the node's log that the recovery discards.
 
 
 class Recovery(msgspec.Struct, frozen=True):
@@ -63,19 +59,15 @@ class Recovery(msgspec.Struct, frozen=True):
 
     survivors: list[Survivor]
     epoch: Epoch
-    retained: Inspection
-    """The directory whose log is retained."""
-    last: Index
-    """The index of the last retained entry."""
+    retained: Inspection  # The directory whose log is retained.
+    last: Index  # The last retained entry.
     known_committed: Index
-    is_needed: bool
-    """False if the surviving nodes form a majority and only need to be restarted.
 
-    This is always True for the etcd engine, because the data directories do not show whether the
-    etcd cluster is still available.
-    """
-    failure: list[str]
-    """The lines that describe a failed entry and the writes that are discarded with it, if any."""
+    # False if the survivors form a majority and only need to be restarted. Always True for the etcd
+    # engine, because the data directories do not show whether etcd is still available.
+    is_needed: bool
+
+    failure: list[str]  # Lines that describe any failed entry and the writes discarded with it.
 
     @property
     def members(self) -> list[str]:

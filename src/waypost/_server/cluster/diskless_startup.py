@@ -36,14 +36,13 @@ from waypost.errors import Invalid
 
 
 class _Registry(NamedTuple):
-    peer_cluster_id: str
-    """The cluster id that the nodes use among themselves, and that names their keys in etcd."""
-    epoch: Epoch
-    """The newest epoch."""
+    peer_cluster_id: str  # The id that the nodes use among themselves. It names their keys in etcd.
+    epoch: Epoch  # The newest one.
+
+    # The id that the registry got when a restore of etcd was accepted, if that has happened.
     restored_id: str | None
-    """The id that the registry got when a restore of etcd was accepted, if that has happened."""
-    initial_version: int
-    """The cluster version of a new registry. It is lower if an older build has created it."""
+
+    initial_version: int  # A new registry's cluster version. Lower if an older build created it.
 
     @property
     def client_cluster_id(self) -> str:

@@ -21,8 +21,7 @@ from waypost._server.engine.state_snapshots import Storage
 from waypost._server.registry.node import Node
 from waypost.errors import Invalid
 
-ALONE: Final = "local"
-"""The name of the engine of a node without peers."""
+ALONE: Final = "local"  # The engine of a node without peers.
 ETCD: Final = "etcd"
 _NID_IN_MEMORY: Final = 1
 REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos": PaxosCore}

@@ -40,8 +40,7 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
     checks: int
     nodes: int
     keys: int
-    digest: str
-    """A hash of the complete state. All nodes must have the same digest at the same revision."""
+    digest: str  # A hash of the complete state. It must be equal on all nodes at the same revision.
 
 
 class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,8 +49,7 @@ class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
     lineage: str
     number: int
     engine: str
-    members: dict[str, str]
-    """The address of each member, by name."""
+    members: dict[str, str]  # Addresses by name.
     first: Index
 
 
@@ -64,8 +62,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
     index: Index
     epoch: EpochReport | None
     sha256: str
-    damage: str
-    """A description of the damage, or empty if the file is intact."""
+    damage: str  # A description, or empty if the file is intact.
 
 
 class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,36 +71,31 @@ class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     cluster: str
     node: int
-    in_use_by: str
-    """The process that is using the directory, or empty if there is none.
 
-    The report on a directory that is in use may be inconsistent.
-    """
+    # The process that is using the directory, or empty if there is none. The report on a directory
+    # that is in use may be inconsistent.
+    in_use_by: str
+
     epoch: EpochReport | None
-    left: EpochReport | None
-    """A newer epoch that a peer has announced but that this node has not started yet."""
+    left: EpochReport | None  # A newer epoch that a peer announced, but this node has not started.
     snapshots: list[SnapshotFile]
     segments: int
     log_bytes: int
-    first: Index
-    """The index of the first log entry after the snapshot."""
+    first: Index  # The first log entry after the snapshot.
     last: Index
     last_ballot: str
-    commit: Index
-    """The highest index that is known to be committed."""
+    commit: Index  # The highest index that is known to be committed.
     unreadable: list[Index]
-    is_suspect: bool
-    """True if the log is damaged and may be missing acknowledged writes or election votes."""
+    is_suspect: bool  # The log is damaged, and may lack acknowledged writes or election votes.
     damage: list[str]
-    contents: Contents | None
-    """The registry's state as of the last log entry that is known to be committed."""
-    whole: Contents | None
-    """The registry's state including the log entries that are not known to be committed.
+    contents: Contents | None  # The state as of the last entry that is known to be committed.
 
-    The value is None if there are no such entries or if they cannot be read.
-    """
+    # The state including the entries that are not known to be committed. None if there are no such
+    # entries, or if they cannot be read.
+    whole: Contents | None
+
+    # The first entry that cannot be applied, or 0. `contents` is then the state before it.
     failed_entry: Index = 0
-    """The first entry that cannot be applied, or 0. ``contents`` is then the state before it."""
 
 
 class Inspection(msgspec.Struct, frozen=True):
@@ -272,8 +264,7 @@ def _cluster_and_node_ids(head: SegmentHead | None, newest: SnapshotInfo | None)
 
 class _Snapshots(NamedTuple):
     reports: list[SnapshotFile]
-    newest_file: str
-    """The name of the newest intact file, or "" if there is none."""
+    newest_file: str  # The newest intact file, or "" if there is none.
     newest: SnapshotInfo | None
 
 

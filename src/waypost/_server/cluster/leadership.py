@@ -10,34 +10,30 @@ from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.transport.peers import Peers
 from waypost.errors import Unavailable
 
+# How long to wait for the new leader after a leadership transfer or in a new epoch. An election
+# takes about five disk syncs in a row, so the value is enough for syncs of 2 s.
 ELECTION_S: Final = 15.0
-"""How long to wait for the new leader after a leadership transfer or in a new epoch.
 
-An election takes about five disk syncs in a row, so the value is enough for syncs of 2 s.
-"""
+# How long a membership change waits for a leader or a reachable peer. It outlasts a normal
+# election.
 LEADERLESS_S: Final = 2.0
-"""How long a membership change waits for a leader or a reachable peer.
 
-The value is longer than a normal election.
-"""
+# How long a planned shutdown waits for another leader. A longer wait would delay the shutdown.
 HAND_OVER_S: Final = 1.0
-"""How long a planned shutdown waits for another leader. A longer wait would delay the shutdown."""
+
+# How long a requested transfer pauses writes while the successor stores the log, or its own vote.
+# The value allows a sync of 2 s, and is shorter than the time for which a write waits for a leader.
 TRANSFER_STEP_S: Final = 2.5
-"""How long a requested transfer pauses writes while the successor stores the log, or its own vote.
 
-The value allows a sync of 2 s, and is shorter than the time for which a write waits for a leader.
-"""
+# How often a transfer is repeated. The core abandons a transfer after one election timeout.
 TRANSFER_AGAIN_S: Final = 0.05
-"""How often a transfer is repeated. The core abandons a transfer after one election timeout."""
-POLL_S: Final = 0.005
-"""How often the engine's status is polled during a membership change.
 
-Membership changes are rare, so a short interval costs little CPU time overall.
-"""
-NO_NODE: Final = 0
-"""The id that no node has. The engine reports it as the leader if no leader is known."""
-_UNKNOWN_INDEX: Final = -1
-"""The log index that is assumed for a peer without a known one. It ranks below an empty log."""
+# How often a membership change polls the engine's status. Such changes are rare, so a short
+# interval costs little CPU time overall.
+POLL_S: Final = 0.005
+
+NO_NODE: Final = 0  # The id that the engine reports if no leader is known.
+_UNKNOWN_INDEX: Final = -1  # For a peer without a known log index. It ranks below an empty log.
 
 
 async def poll_until(

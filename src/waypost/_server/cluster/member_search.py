@@ -29,18 +29,15 @@ from waypost.errors import Invalid, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
+# The interval between requests to a configured address while a member is missing. A member that
+# starts later sends its own request immediately, so the interval does not delay it.
 POLL_EVERY_S: Final = 1.0
-"""The interval between requests to a configured address while a member is missing.
-
-A member that starts later sends its own request immediately, so the interval does not delay it.
-"""
 
 
 class _Move(NamedTuple):
     """The addresses of a member that was found by the search."""
 
-    logged: str
-    """The address that the log had for the member at that time."""
+    logged: str  # The address that the log had for the member at that time.
     actual: str
 
 
@@ -57,8 +54,7 @@ class MemberSearch:
         self._peers = peers
         self._stored = stored
         self._on_found = on_found
-        self._moves: dict[int, _Move] = {}
-        """The members that have been found, by node id."""
+        self._moves: dict[int, _Move] = {}  # The members that have been found, by node id.
 
     def address_of(self, nid: int, logged: str) -> str:
         """Return the address to connect to, for a node whose address in the log is ``logged``."""

@@ -40,42 +40,38 @@ from waypost.errors import Invalid, Rejected, TimedOut, Unavailable, WaypostErro
 
 log = logging.getLogger("waypost.cluster")
 
-CHANGE_S: Final = 10.0
-"""The timeout for committing a membership change. It is long enough for several elections."""
+CHANGE_S: Final = 10.0  # The timeout for committing a change. Enough for several elections.
+
+# How long a change waits for the previous change to take effect and for members to catch up. The
+# value allows two syncs of 2 s, and must be below `CHANGE_S`.
 RELEASE_S: Final = 5.0
-"""How long a change waits for the previous change to take effect and for members to catch up.
 
-The value allows two syncs of 2 s, and must be below ``CHANGE_S``.
-"""
+# How often a refused change is proposed again. The delay is short compared with a slow sync.
 CHANGE_AGAIN_S: Final = 0.05
-"""How often a refused change is proposed again. The delay is short compared with a slow sync."""
-CLUSTER_ENGINE: Final = "raft"
-"""The engine that replaces ``local`` when a second node joins."""
-PREFLIGHT_S: Final = 12.0
-"""The timeout for a peer to verify that it can use etcd.
 
-The timeout is long because the peer has to import gRPC, connect to etcd and send several requests.
-"""
+CLUSTER_ENGINE: Final = "raft"  # Replaces "local" when a second node joins.
+
+# The timeout for a peer to verify that it can use etcd. It is long because the peer has to import
+# gRPC, connect to etcd and send several requests.
+PREFLIGHT_S: Final = 12.0
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
-_ETCD_CLUSTER_ID: Final = ETCD
-"""The key in an epoch's settings that has the id of the etcd cluster."""
+_ETCD_CLUSTER_ID: Final = ETCD  # The key of etcd's cluster id in an epoch's settings.
 
-JOIN_AGAIN_S: Final = 0.5
-"""The interval between join requests. The delay keeps a joining node from flooding the leader."""
+JOIN_AGAIN_S: Final = 0.5  # Keeps a joining node from flooding the leader with requests.
+
+# How often the leader looks for members that have moved. Until then, clients get old addresses.
 ADDRESSES_EVERY_S: Final = 0.5
-"""How often the leader looks for members that have moved. Until then, clients get old addresses."""
+
+# How far a learner may lag behind the leader when it requests to become a voting member. A voting
+# member that is far behind could delay commits.
 CAUGHT_UP_NS: Final = 1_000_000_000
-"""How far a learner may lag behind the leader when it requests to become a voting member.
 
-A voting member that is far behind could delay commits.
-"""
 ENGINES: Final = (ALONE, "raft", "paxos", ETCD)
-KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
-"""The etcd settings that are allowed in a request to change the engine.
 
-Credentials are not allowed, because they are configured separately on each node.
-"""
+# The etcd settings that a request to change the engine may have. Credentials are not allowed,
+# because they are configured separately on each node.
+KNOWN_SETTINGS: Final = ("endpoints", "prefix", ANYWAY)
 
 
 class Membership:
@@ -100,8 +96,10 @@ class Membership:
         self._external_logs = external_logs
         self._clock = clock
         self.leadership = Leadership(me.nid, engine, peers, clock)
+
+        # Held during a change, because each change builds on the members of the previous one.
         self._one_at_a_time = asyncio.Lock()
-        """Held during a change, because each change builds on the members of the previous one."""
+
         calls.serve(CLUSTER, self._handle_cluster_request)
         calls.serve(JOIN, self._handle_join)
         calls.serve(PREFLIGHT, self._handle_preflight)

@@ -25,41 +25,30 @@ from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, Way
 
 log = logging.getLogger("waypost.cluster")
 
-RENEW: Final = "renew"
-"""The RPC that renews a session on its coordinator. The request body is the session id."""
-SEEN: Final = "seen"
-"""The RPC that waits until a service's watchers on a node have acknowledged a revision."""
-CLUSTER: Final = "cluster"
-"""The RPC that forwards a client's ``ClusterRequest`` to the leader."""
-PREFLIGHT: Final = "preflight"
-"""The RPC that tests whether a node can use etcd. The request body contains the etcd settings."""
-JOIN: Final = "join"
-"""The RPC that adds the calling node to the cluster (``waypost serve --join``)."""
-STAGE: Final = "stage a secret"
-"""The RPC that sends a new cluster secret to a node, or checks if the node has that secret."""
+# The methods that a peer can call
+RENEW: Final = "renew"  # Renews a session on its coordinator. The body is the session id.
+SEEN: Final = "seen"  # Waits until a service's watchers on a node have acknowledged a revision.
+CLUSTER: Final = "cluster"  # Forwards a client's `ClusterRequest` to the leader.
+PREFLIGHT: Final = "preflight"  # Tests whether a node can use etcd. The body has the settings.
+JOIN: Final = "join"  # Adds the calling node to the cluster (`waypost serve --join`).
+STAGE: Final = "stage a secret"  # Sends a new cluster secret to a node, or checks that it has it.
 
+# The default timeout of a call. It outlasts an election, which the peer may have to wait for.
 RESPONSE_TIMEOUT_S: Final = 3.0
-"""The default timeout for a call to a peer.
 
-The peer may have to wait for a leader election, so the timeout is longer than an election takes.
-"""
+# The attempts to send a response are 50 ms apart, so together they span the default timeout of 3 s.
 SEND_ATTEMPTS: Final = 60
-"""The maximum number of attempts to send a response.
 
-The attempts are 50 ms apart, so together they span the default call timeout of 3 s.
-"""
+# Limits concurrent incoming calls. Each runs in its own task, so this bounds their memory.
 CALLS_MAX: Final = 1_024
-"""The maximum number of incoming calls that are handled concurrently.
 
-Each call runs in a separate task, so the limit bounds the memory that peer calls can consume.
-"""
-_ONE_WAY: Final = 0
-"""The request id of a call whose sender does not wait for a response."""
+_ONE_WAY: Final = 0  # The request id of a call whose sender does not wait for a response.
 
+# Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent.
 Send = Callable[[int, int, bytes], bool]
-"""Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent."""
+
+# Receives the calling node's id and the request body.
 CallHandler = Callable[[int, bytes], Awaitable[bytes]]
-"""A method handler, which receives the calling node's id and the request body."""
 
 
 class PeerCalls:
@@ -67,8 +56,10 @@ class PeerCalls:
         self._send = send
         self._name_of = name_of
         self._handlers: dict[str, CallHandler] = {}
+
+        # The called node's id and the awaited response of each outgoing call, by request id.
         self._waiting: dict[int, tuple[int, asyncio.Future[bytes]]] = {}
-        """The called node's id and the awaited response of each outgoing call, by request id."""
+
         self._tasks: set[asyncio.Task[None]] = set()
         self._last_request_id = 0
         self._is_closed = False

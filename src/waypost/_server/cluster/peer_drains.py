@@ -46,10 +46,11 @@ class PeerDrains:
         self._node = node
         self._peers = peers
         self._calls = calls
+
+        # Returns the names of the nodes that may have clients, including the unreachable ones.
         self._serving = serving
-        """Returns the names of the nodes that may have clients, including the unreachable ones."""
-        self._last_contact_ns = last_contact_ns
-        """Returns the time of the last message from the named node."""
+
+        self._last_contact_ns = last_contact_ns  # Returns when the named node last sent a message.
         self._started_ns = node.clock()
         calls.serve(SEEN, self._handle_seen)
 

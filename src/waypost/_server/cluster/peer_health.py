@@ -25,17 +25,14 @@ from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import Peers
 
-NO_ECHO: Final = 0
-"""The echo for a peer from which no report has arrived yet."""
+NO_ECHO: Final = 0  # For a peer from which no report has arrived yet.
 
 HEALTH: Final = "share health"
-REPORT_EVERY_S: Final = 0.5
-"""The interval between reports. Several reports can be late before ``AWAY_NS`` has passed."""
-BEHIND_NS: Final = 5_000_000_000
-"""How long a member may lack a committed entry before it is reported as behind.
+REPORT_EVERY_S: Final = 0.5  # Several reports can be late before `AWAY_NS` has passed.
 
-The value is well above the replication delay of a slow disk or link.
-"""
+# How long a member may lack a committed entry before it is reported as behind. The value is well
+# above the replication delay of a slow disk or link.
+BEHIND_NS: Final = 5_000_000_000
 
 
 class RoundTrips:
@@ -48,10 +45,10 @@ class RoundTrips:
     """
 
     def __init__(self) -> None:
-        self.shortest_ns: dict[int, int] = {}
-        """The shortest round trip to each peer. The longer ones include queueing."""
+        self.shortest_ns: dict[int, int] = {}  # For each peer. Longer round trips include queueing.
+
+        # For each peer, the time in its latest report minus the arrival time.
         self._offsets_ns: dict[int, int] = {}
-        """For each peer, the time in its latest report minus the arrival time."""
 
     def echo_ns(self, nid: int, now_ns: int) -> int:
         offset_ns = self._offsets_ns.get(nid)
@@ -75,18 +72,17 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     applied: int
     durable: int
+
+    # The ids of the members with which the sender has no working connection in both directions.
     unreachable: list[int]
-    """The ids of the members with which the sender has no working connection in both directions."""
-    cluster_ms: int
-    """The sender's cluster time, or 0 if the sender has only an estimate."""
-    wall_ms: int
-    """The sender's Unix time."""
-    sent_ns: int
-    """The sender's monotonic time."""
-    echo_ns: int
-    """The value from which the recipient computes the round trip (see ``RoundTrips``)."""
+
+    cluster_ms: int  # The sender's cluster time, or 0 if it has only an estimate.
+    wall_ms: int  # The sender's Unix time.
+    sent_ns: int  # The sender's monotonic time.
+    echo_ns: int  # The recipient computes the round trip from this (see `RoundTrips`).
+
+    # From a member, the name and address of each learner that is connected to it.
     learners: dict[int, tuple[str, str]]
-    """From a member, the name and address of each learner that is connected to it."""
 
 
 _decode_report: Final = msgspec.msgpack.Decoder(HealthReport).decode
@@ -99,8 +95,7 @@ class _MemberReport(NamedTuple):
 
 class _LearnerPosition(NamedTuple):
     arrived_ns: int
-    last_index: int
-    """The index up to which the learner has the log."""
+    last_index: int  # The learner has the log up to here.
 
 
 class _Target(NamedTuple):
@@ -149,8 +144,9 @@ class PeerHealth:
         calls: PeerCalls,
         on_introduction: Callable[[], None],
     ) -> None:
+        # Called when the result of `introduced` may have changed.
         self._on_introduction = on_introduction
-        """Called when the result of ``introduced`` may have changed."""
+
         self._node = node
         self._engine = engine
         self._peers = peers
@@ -160,15 +156,20 @@ class PeerHealth:
 
         self._reports: dict[int, _MemberReport] = {}
         self._learners: dict[int, _LearnerPosition] = {}
+
+        # The last time at which both connections to each member worked, or when it was added.
         self._connected_ns: dict[int, int] = {}
-        """The last time at which both connections to each member worked, or when it was added."""
-        self._targets: dict[int, _Target] = {}
-        """The entry that each lagging node must reach next."""
+
+        self._targets: dict[int, _Target] = {}  # The entry that each lagging node must reach next.
+
+        # The members whose time in `_connected_ns` is more than `AWAY_NS` ago.
         self._unreachable: list[int] = []
-        """The members whose time in ``_connected_ns`` is more than ``AWAY_NS`` ago."""
+
         self.round_trips = RoundTrips()
+
+        # The time of the latest `_check`, which shows whether this node itself has stalled.
         self._checked_ns = node.clock()
-        """The time of the latest ``_check``, which shows whether this node itself has stalled."""
+
         calls.serve(HEALTH, self._take_report)
 
     async def run(self) -> None:

@@ -58,8 +58,7 @@ class Cluster:
     requests and incoming frames to the right one.
     """
 
-    are_possible = True
-    """Whether other nodes can join. The value is False only in ``NoPeers``."""
+    are_possible = True  # Whether other nodes can join. False only in `NoPeers`.
 
     def __init__(
         self,
@@ -121,8 +120,9 @@ class Cluster:
             serving=lambda: self.serving,
             last_contact_ns=self.last_contact_ns,
         )
+
+        # True once a planned shutdown has begun, whether or not this node was the leader.
         self._has_handed_over = False
-        """True once a planned shutdown has begun, whether or not this node was the leader."""
 
         node.problems.add_readiness(self._health.problems)
         node.problems.add(self._health.clock_problems)

@@ -50,19 +50,19 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     from_cluster: str
     contents: Contents
-    identities: list[str] = []
-    """The identities whose tokens the restore has made valid.
 
-    These tokens are valid even if they were revoked after the backup was taken.
-    """
-    has_new_secret: bool = False
-    """Whether the restore generated a cluster secret, which changes the registry's fingerprint."""
-    fingerprint: str = ""
-    """The fingerprint of the restored registry, or "" if it has no secret."""
+    # The identities whose tokens the restore has made valid, even if they were revoked after the
+    # backup was taken.
+    identities: list[str] = []
+
+    has_new_secret: bool = False  # The restore generated a secret, which changes the fingerprint.
+    fingerprint: str = ""  # That of the restored registry, or "" if it has no secret.
+
+    # The fingerprint in the backup. A cluster that still has its first secret stores none.
     saved_fingerprint: str = ""
-    """The fingerprint in the backup. A cluster that still has its first secret stores none."""
+
+    # The applications of whose deploys this machine knew more than the backup.
     updated_applications: list[str] = []
-    """The applications of whose deploys this machine knew more than the backup."""
 
 
 def restore(

@@ -28,28 +28,23 @@ from waypost.errors import CorruptData, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
-RETRY_S: Final = 60.0
-"""The delay before retrying a failed backup.
-
-One minute is short enough to recover quickly and long enough not to flood the log with errors.
-"""
+RETRY_S: Final = 60.0  # After a failed backup. Recovers quickly, without flooding the log.
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 
 
 class _Retention(NamedTuple):
     """Keep the newest backup of each of the latest ``periods`` periods that have one."""
 
-    period_format: str
-    """A ``strftime`` format that gives the same text for all times in one period."""
+    period_format: str  # A `strftime` format that gives the same text for all times in one period.
     periods: int
 
 
+# The 12 most recent, 7 daily and 8 weekly backups. At most 27 files cover about two months.
 RETENTION: Final = (
     _Retention(_STAMP, periods=12),  # Each backup is a period of its own.
     _Retention("%F", periods=7),  # Days
     _Retention("%G-%V", periods=8),  # Weeks
 )
-"""The 12 most recent, 7 daily and 8 weekly backups. At most 27 files cover about two months."""
 
 
 def worth_keeping(times: Collection[datetime], now: datetime) -> set[datetime]:
@@ -74,8 +69,10 @@ class ScheduledBackups:
         self._folder = folder
         self._every_s = every_s
         self._prefix = f"{node.cluster}-{node.name}-"
+
+        # The time of the latest backup on the monotonic clock, which is immune to clock jumps.
         self._saved_s = time.monotonic()
-        """The time of the latest backup on the monotonic clock, which is immune to clock jumps."""
+
         self._has_read_folder = False
         self._has_backup = False
         self._last_error = ""

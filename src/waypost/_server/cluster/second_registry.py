@@ -37,21 +37,19 @@ from waypost._server.transport.peer_link import CONNECT_S
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid, Unavailable
 
-CLAIM_EVERY_S: Final = 0.5
-"""The interval between claims. It is short, because a new registry waits for one interval."""
+CLAIM_EVERY_S: Final = 0.5  # Short, because a new registry waits for one interval.
+
+# How long a new registry waits for a claim before it serves clients. The wait covers a connection
+# attempt that began while the machine was down, and the next attempt.
 LISTEN_S: Final = CONNECT_S + 2 * CLAIM_EVERY_S
-"""How long a new registry waits for a claim before it serves clients.
 
-The wait covers a connection attempt that began while the machine was down, and the next attempt.
-"""
+# How long a new open registry accepts claims although it contains data. Providers register with an
+# open registry automatically, so data does not prove that an operator meant to create it. Ten
+# minutes are enough for the other members to reboot.
 YOUNG_NS: Final = 600_000_000_000
-"""How long a new open registry accepts claims although it contains data.
 
-Providers register with an open registry automatically, so data does not prove that an operator
-meant to create it. Ten minutes are enough for the other members to reboot.
-"""
+# How long an ignored claim is reported. It spans several claims, so the report has no gaps.
 REPORT_NS: Final = 5_000_000_000
-"""How long an ignored claim is reported. It spans several claims, so the report has no gaps."""
 
 
 async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
@@ -101,8 +99,9 @@ class ClaimGuard:
         self._disk = disk
         self._data_dir = data_dir
         self._is_new = is_new
+
+        # The time and the sender of the latest claim that was not accepted.
         self._ignored: tuple[int, str] | None = None
-        """The time and the sender of the latest claim that was not accepted."""
 
     async def listen(self, port: NativePort) -> None:
         """Reject all requests for ``LISTEN_S``, and raise ``Invalid`` if a claim arrives."""

@@ -50,11 +50,7 @@ from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
 
 _decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
-_UPDATE_EVERY_S: Final = 0.25
-"""How often ``keep_up_to_date`` looks for changes.
-
-The interval is short so that a removed node loses access quickly.
-"""
+_UPDATE_EVERY_S: Final = 0.25  # Short, so that a removed node loses access quickly.
 
 
 class ClusterSecurity:
@@ -64,8 +60,10 @@ class ClusterSecurity:
         self._engine = engine
         self._peers = peers
         self._calls = calls
+
+        # The principal of a change of the secret whose request has none.
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
-        """The principal of a change of the secret whose request has none."""
+
         self.trusted_nodes = TrustedNodes(node, engine, peers)
         calls.serve(STAGE, self._handle_stage)
 

@@ -43,45 +43,32 @@ Step = Callable[[], Awaitable[None]]
 
 log = logging.getLogger("waypost.cluster.sites")
 
+# Each poll of the remote node's status confirms that the replica is up to date, so the replica is
+# typically at most one interval behind the remote site.
 POLL_INTERVAL_S: Final = 0.25
-"""How often the remote node's status is polled.
 
-Each poll confirms that the replica is up to date, so the replica is typically at most one interval
-behind the remote site.
-"""
+# The remote site is considered down after this many poll intervals without data, which tolerates a
+# brief network outage. The link counts intervals instead of seconds, so that a stall of the local
+# event loop is not mistaken for an outage.
 SILENT_TICKS: Final = 6
-"""The number of poll intervals without data after which the remote site is considered down.
 
-Six intervals are enough to tolerate a brief network outage. The link counts intervals instead of
-seconds, so that a stall of the local event loop is not mistaken for an outage.
-"""
+# When the remote site drains an instance, it requests a confirmation of the change. This delay
+# gives local consumers time to receive the change first.
 CONFIRM_AFTER_S: Final = 0.1
-"""The delay before this node confirms a change to the remote site.
 
-When the remote site drains an instance, it requests this confirmation. The delay gives local
-consumers time to receive the change first.
-"""
+# The timeout for a linearizable read at the remote site. It allows for several round trips over a
+# wide-area network.
 CATCH_UP_S: Final = 3.0
-"""The timeout for a linearizable read at the remote site.
 
-The value allows for several round trips over a wide-area network.
-"""
+# If this many events from the remote site are waiting to be applied, the link reconnects and
+# fetches a new snapshot, which bounds memory use.
 QUEUED_MAX: Final = 20_000
-"""The maximum number of events from the remote site that may be waiting to be applied.
 
-If the queue reaches this size, the link reconnects and fetches a new snapshot, which bounds memory
-use.
-"""
-_NO_WATCH: Final = 0
-"""The watch id while no watch is running. The next poll may start one."""
-_REFUSED: Final = -1
-"""The watch id once no further watch may be started on the current connection."""
+_NO_WATCH: Final = 0  # The watch id while no watch is running. The next poll may start one.
+_REFUSED: Final = -1  # The watch id once no further watch may start on the current connection.
 
+# Limits the wait for the sites' first snapshots, so that a slow site cannot block startup.
 START_S: Final = 10.0
-"""The maximum time that startup waits for the first snapshots from the remote sites.
-
-The limit prevents a slow site from blocking startup.
-"""
 
 
 class StepQueue:
@@ -89,8 +76,9 @@ class StepQueue:
 
     def __init__(self, *, on_error: Callable[[Exception], None]) -> None:
         self._on_error = on_error
+
+        # The steps, and the events of `wait_for_queued`, which are set when their turn comes.
         self._queue: asyncio.Queue[Step | asyncio.Event] = asyncio.Queue()
-        """The steps, and the events of ``wait_for_queued``, which are set when their turn comes."""
 
     def __len__(self) -> int:
         return self._queue.qsize()
@@ -140,25 +128,29 @@ class SiteLink:
         """Create the link. ``why_duplicate`` returns an error message for a cluster id in use."""
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
+
+        # The id of the remote cluster that no other link may replicate, or "" at first.
         self.claimed_cluster = ""
-        """The id of the remote cluster that no other link may replicate, or "" at first."""
-        self.was_attempted = asyncio.Event()
-        """Set once the link has come up or has failed for the first time."""
+
+        self.was_attempted = asyncio.Event()  # Set once the link has first come up or failed.
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
         self._tasks: set[asyncio.Task[None]] = set()
+
+        # The connection that delivered the latest snapshot and now delivers the changes.
         self._followed_connection: NodeConnection | None = None
-        """The connection that delivered the latest snapshot and now delivers the changes."""
-        self._watch_id = _NO_WATCH
-        """The id of the current watch, or else ``_NO_WATCH`` or ``_REFUSED``."""
+
+        self._watch_id = _NO_WATCH  # The current watch, or else `_NO_WATCH` or `_REFUSED`.
+
+        # A time at which the data in the current watch's snapshot was up to date.
         self._snapshot_in_sync_at_s = 0.0
-        """A time at which the data in the current watch's snapshot was up to date."""
+
         self._updater = SiteUpdater(self.site)
-        self.workers: list[asyncio.Task[None]] = []
-        """The tasks that run for as long as the link is open."""
+        self.workers: list[asyncio.Task[None]] = []  # They run for as long as the link is open.
+
+        # The changes to the replica that are waiting to be applied in order.
         self._steps = StepQueue(on_error=self._abort_after_error)
-        """The changes to the replica that are waiting to be applied in order."""
 
     def open(self) -> None:
         self._channel.open(self)

@@ -33,11 +33,8 @@ from waypost.model import InstanceKey, Record, Revision, ServiceName, validate_i
 
 log = logging.getLogger("waypost.cluster.sites")
 
+# Yield to the event loop after this many instances, so that a large snapshot cannot stall the node.
 _ROWS_AT_ONCE: Final = 5_000
-"""The number of instances to apply before yielding to the event loop.
-
-Yielding regularly prevents a large snapshot from stalling the node.
-"""
 
 
 class SiteUpdater:
@@ -46,15 +43,16 @@ class SiteUpdater:
     def __init__(self, site: Site) -> None:
         self._site = site
         self.changed_at_s = 0.0
-        self._snapshot: Updates = {}
-        """The instances of a snapshot that has not arrived completely yet."""
+        self._snapshot: Updates = {}  # The instances of a snapshot that is still arriving.
+
+        # The rules that take effect with the next event of the watch.
         self._rules: dict[ServiceName, RoutingRule | None] = {}
-        """The rules that take effect with the next event of the watch."""
-        self._held: Updates = {}
-        """The updates that are held back until the hold ends."""
+
+        self._held: Updates = {}  # Held back until the hold ends.
         self._held_since_s = -math.inf
+
+        # The usable instances that the remote site lists as unconfirmed.
         self._unconfirmed: set[InstanceKey] = set()
-        """The usable instances that the remote site lists as unconfirmed."""
 
     def begin_watch(self) -> None:
         """Forget the incomplete events and the unconfirmed instances of the previous watch."""

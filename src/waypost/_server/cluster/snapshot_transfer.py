@@ -48,50 +48,38 @@ from waypost.errors import CorruptData, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
+# Snapshots share a connection with consensus messages, and large chunks would delay those messages.
 CHUNK_BYTES: Final = 256 << 10
-"""The size of a snapshot chunk.
 
-Snapshots share a connection with consensus messages, and large chunks would delay those messages.
-"""
+# Four unacknowledged chunks are enough to overlap network and disk I/O, and need only 1 MiB.
 WINDOW: Final = 4
-"""The maximum number of unacknowledged chunks.
 
-Four chunks are enough to overlap network and disk I/O, and need only 1 MiB of buffer space.
-"""
+# The sender repeats its offer, because frames are dropped until the connection is ready.
 OFFER_RETRY_S: Final = 0.5
-"""How often the sender repeats its request to start a transfer.
 
-The request may have to be repeated, because frames are dropped until the connection is ready.
-"""
+# The time without progress after which the sender aborts, and the receiver accepts another sender.
+# A healthy node needs much less time to read or write a chunk.
 SILENT_S: Final = 5.0
-"""The time without progress after which the sender aborts, and the receiver accepts another sender.
 
-A healthy node needs much less time than this to read or write a chunk.
-"""
+# How long the receiver keeps an incomplete file, so that the sender can reconnect and resume.
 RETENTION_S: Final = 30.0
-"""How long the receiver keeps an incomplete snapshot file.
 
-The delay gives the sender time to reconnect and resume the transfer.
-"""
+# The delay before each attempt to send the same snapshot to a peer. The last value repeats. A peer
+# that cannot store or install a snapshot requests it again at once, and every attempt reads and
+# sends the whole file. The limit keeps the wait short after the peer has been repaired.
 RESEND_DELAYS_S: Final = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
-"""The delay before each attempt to send the same snapshot to a peer. The last value repeats.
 
-A peer that cannot store or install a snapshot requests it again at once, and every attempt reads
-and sends the whole file. The limit keeps the wait short after the peer has been repaired.
-"""
+_SEND_RETRY_S: Final = 0.05  # How often a frame is sent again while the connection is not ready.
+_NOT_ACCEPTED: Final = -1  # The requested offset until the receiver has accepted the offer.
 
-_SEND_RETRY_S: Final = 0.05
-"""How often a frame is sent again while the connection is not ready for it."""
-_NOT_ACCEPTED: Final = -1
-"""The requested offset until the receiver has accepted the offer."""
-
+# Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent.
 Send = Callable[[int, int, bytes], bool]
-"""Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent."""
+
+# Receives the peer's id, the snapshot index, and whether the transfer succeeded.
 Sent = Callable[[int, int, bool], None]
-"""A callback that receives the peer's id, the snapshot index, and whether the transfer succeeded.
-"""
+
+# Called with the sender's id when a snapshot is stored, but not installed yet.
 Staged = Callable[[int, SnapshotMeta, Epoch], None]
-"""A callback for a snapshot that is stored but not installed yet. It receives the sender's id."""
 
 
 class _Attempts(NamedTuple):
@@ -116,8 +104,10 @@ class SnapshotSender:
         self._send = send
         self._on_sent = on_sent
         self._on_damaged = on_damaged
+
+        # Held while a thread verifies the snapshots, because the store is not thread-safe.
         self._verifying = asyncio.Lock()
-        """Held while a thread verifies the snapshots, because the store is not thread-safe."""
+
         self._transfers: dict[int, _OutgoingSnapshot] = {}
         self._last_stream = 0
         self._attempts: dict[int, _Attempts] = {}
@@ -217,14 +207,15 @@ class _OutgoingSnapshot:
         self.stream = stream
         self.task: asyncio.Task[None]
         self._send = send
+
+        # Set when the receiver requests a chunk, or when the transfer ends.
         self._progress = asyncio.Event()
-        """Set when the receiver requests a chunk, or when the transfer ends."""
+
+        # The offset that the receiver requested last. It has all bytes before that offset.
         self._wanted_offset = _NOT_ACCEPTED
-        """The offset that the receiver requested last. It has all bytes before that offset."""
-        self._outcome: StreamDone | None = None
-        """The outcome, or None while the transfer is in progress."""
-        self.is_unanswered = False
-        """True if the receiver did not respond to the offer in time."""
+
+        self._outcome: StreamDone | None = None  # None while the transfer is in progress.
+        self.is_unanswered = False  # The receiver did not respond to the offer in time.
 
     def on_request(self, offset: int) -> None:
         self._wanted_offset = offset
@@ -377,11 +368,9 @@ class SnapshotReceiver:
         self._incoming: _IncomingSnapshot | None = None
         self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
         self.task = asyncio.get_running_loop().create_task(self._work())
-        self._is_allowed = is_allowed
-        """A callback that returns whether a snapshot may be received now.
 
-        The callback returns False while this node is writing a local snapshot.
-        """
+        # Returns False while this node is writing its own snapshot, and so may not receive one.
+        self._is_allowed = is_allowed
 
     @property
     def is_busy(self) -> bool:

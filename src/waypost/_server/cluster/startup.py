@@ -68,27 +68,22 @@ log = logging.getLogger("waypost.cluster")
 
 _server_log = logging.getLogger("waypost.server")
 
+# How often a starting node checks whether it has caught up with its peers. A longer interval would
+# slow down every startup.
 CHECK_EVERY_S: Final = 0.01
-"""How often a starting node checks whether it has caught up with its peers.
 
-A longer interval would slow down every startup.
-"""
+# How long a restarted node looks for a leader before it serves the state from its disk. That state
+# may be older than the one that a client got from another node, and most clients cannot detect
+# this. The wait is long enough to connect to the peers and hold one election.
 LEADER_WAIT_NS: Final = 1_000_000_000
-"""How long a restarted node looks for a leader before it serves the state from its disk.
 
-That state may be older than the one that a client got from another node, and most clients cannot
-detect this. The wait is long enough to connect to the peers and hold one election.
-"""
+# How long a restarted node that has found a leader may catch up before it serves its state. The
+# limit lets a node that cannot catch up report its status.
 CATCH_UP_NS: Final = 5_000_000_000
-"""How long a restarted node that has found a leader may catch up before it serves its state.
 
-The limit lets a node that cannot catch up report its status.
-"""
+# How often a starting node logs that it is still waiting for its peers. A normal election finishes
+# much sooner, so a normal startup logs no warning.
 WARN_EVERY_NS: Final = 5_000_000_000
-"""How often a starting node logs that it is still waiting for its peers.
-
-A normal election finishes well within this interval, so a normal startup logs no warning.
-"""
 
 
 class _NodeParts(NamedTuple):
@@ -98,8 +93,7 @@ class _NodeParts(NamedTuple):
     engine: MemberEngine
     peers: Cluster
     external_logs: EtcdLogs
-    is_log_without_epoch: bool
-    """True if the log on the disk mentions no epoch yet, as on the node's first start."""
+    is_log_without_epoch: bool  # The log on disk mentions no epoch yet, as on the first start.
     had_disaster_recovery: bool
 
 

@@ -20,42 +20,36 @@ from waypost._consensus.core.contract import Write
 from waypost._consensus.storage.wal import Wal
 from waypost.errors import ReadOnly
 
+# How long the log must be idle before `Wal.record_progress` records the commit index. A busy log
+# does not need this extra record, because each new batch carries the same information. A killed
+# node may forget the commits of this period, so it is barely longer than a commit takes.
 _MARK_AFTER_SECONDS: Final = 0.005
-"""How long the log must be idle before ``Wal.record_progress`` records the commit index.
 
-A busy log does not need this extra record, because each new batch carries the same information. A
-killed node may forget the commits of this period, so it is barely longer than a commit takes.
-"""
+# How long the log must be idle before the recorded commit index is synced. A write that arrives
+# during this sync has to wait, so the delay is long enough to spare a busy log.
 _SYNC_AFTER_SECONDS: Final = 1.0
-"""How long the log must be idle before the recorded commit index is synced.
 
-A write that arrives during this sync has to wait, so the delay is long enough to spare a busy log.
-"""
+# The interval between attempts while the disk is full or the next log segment is missing. It lets
+# writes resume soon after space is freed, but avoids a busy loop.
 _SPACE_CHECK_INTERVAL_S: Final = 0.5
-"""The interval between attempts while the disk is full or the next log segment is missing.
 
-The interval is short enough for writes to resume soon after space is freed, but avoids a busy loop.
-"""
+# How long a failing node waits for its last writes. A hung disk must not keep it from exiting.
 _WAIT_S: Final = 2.0
-"""How long a failing node waits for its last writes. A hung disk must not keep it from exiting."""
+
 _Job = Callable[[], None]
 
 
 class _Phase(enum.Enum):
     """What the thread did in its last step. The phase determines how long it waits for work."""
 
-    WROTE = enum.auto()
-    """A batch was written. If no write follows, the thread marks the log."""
-    MARKED = enum.auto()
-    """The commit index was recorded without a sync. If no work follows, the thread syncs it."""
-    SYNCED = enum.auto()
-    """The commit index is durable, and nothing is left to do."""
-    NEEDS_SEGMENT = enum.auto()
-    """The commit index is durable, but the next log segment has yet to be preallocated."""
-    DISK_FULL = enum.auto()
-    """A batch could not be written, and will be retried."""
+    WROTE = enum.auto()  # A batch was written. If no write follows, the thread marks the log.
+    MARKED = enum.auto()  # The commit index was recorded. If no work follows, the thread syncs it.
+    SYNCED = enum.auto()  # The commit index is durable, and nothing is left to do.
+    NEEDS_SEGMENT = enum.auto()  # The index is durable, but the next segment is not preallocated.
+    DISK_FULL = enum.auto()  # A batch could not be written, and will be retried.
 
 
+# How long the thread waits for work in each phase. None means without a limit.
 _TIMEOUT_S: Final[dict[_Phase, float | None]] = {
     _Phase.WROTE: _MARK_AFTER_SECONDS,
     _Phase.MARKED: _SYNC_AFTER_SECONDS,
@@ -63,7 +57,6 @@ _TIMEOUT_S: Final[dict[_Phase, float | None]] = {
     _Phase.NEEDS_SEGMENT: _SPACE_CHECK_INTERVAL_S,
     _Phase.DISK_FULL: _SPACE_CHECK_INTERVAL_S,
 }
-"""How long the thread waits for work in each phase. None means without a limit."""
 
 
 class _Work(NamedTuple):
@@ -72,10 +65,8 @@ class _Work(NamedTuple):
     writes: list[Write]
     jobs: list[_Job]
     must_stop: bool
-    timed_out: bool
-    """True if nothing at all was queued."""
-    applied: int
-    """The index to record as the commit index."""
+    timed_out: bool  # Nothing at all was queued.
+    applied: int  # The index to record as the commit index.
 
 
 class DiskThread:
@@ -113,22 +104,19 @@ class DiskThread:
         self._on_space = on_space
         self._on_synced = on_synced
 
-        self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
-        """The writes and jobs for the thread. None tells the thread to stop."""
-        self._unwritten: list[Write] = []
-        """The writes that have left the queue, but are not on the disk yet."""
+        self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()  # None stops the thread.
+        self._unwritten: list[Write] = []  # Taken from the queue, but not on the disk yet.
         self._phase = _Phase.WROTE
         self._has_space = wal.has_room(1)
-        self._applied = 0
-        """The index of the last applied entry, which is recorded as the commit index."""
+        self._applied = 0  # The index of the last applied entry, recorded as the commit index.
+
+        # True if the thread last woke up without a write, so it may now wait for a long time.
         self._is_idle = False
-        """True if the thread last woke up without a write, so it may now wait for a long time."""
+
         self._preallocating: threading.Thread | None = None
 
-        self.syncs = 0
-        """The number of batches that have been written and synced."""
-        self.seconds = 0.0
-        """The total time that those batches took."""
+        self.syncs = 0  # The number of batches that have been written and synced.
+        self.seconds = 0.0  # The total time that those batches took.
 
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(

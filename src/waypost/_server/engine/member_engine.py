@@ -22,19 +22,16 @@ from waypost.errors import StorageFailed
 
 log = logging.getLogger("waypost.consensus")
 
+# Computing `fresh_ns` requires building the member's status, which is too slow to do for every
+# read.
 FRESHNESS_CACHE_NS: Final = 1_000_000
-"""How long the value of ``fresh_ns`` is cached.
 
-Computing the value requires building the member's status, which is too slow to do for every read.
-"""
+# The part of the last log segment that is kept free of new entries while the disk is full. It holds
+# the headers of an entry, and the votes and commit records that may follow it.
 RESERVE_MARGIN_BYTES: Final = 64 << 10
-"""The part of the last log segment that is kept free of new entries while the disk is full.
 
-The margin holds the headers of an entry, and the votes and commit records that may follow it.
-"""
-
+# Every node reports this role when the log is stored in etcd.
 _ROLE_WITHOUT_LEADER: Final = "member"
-"""The role that every node reports when the log is stored in etcd, where there is no leader."""
 
 
 class MemberEngine:
@@ -78,8 +75,9 @@ class MemberEngine:
         # The cached value of ``fresh_ns``, and the time at which it was computed.
         self._fresh_ns = member.fresh
         self._fresh_at_ns = time_of_member.now
+
+        # The values from which the latest status was computed, and that status.
         self._status_cache: tuple[object, EngineStatus] | None = None
-        """The values from which the latest status was computed, and that status."""
 
         self.runner = MemberRunner(
             member,

@@ -46,12 +46,11 @@ class EngineHealth:
     __slots__ = ("failure", "file_loss", "is_writable")
 
     def __init__(self) -> None:
+        # False while the disk is full or read-only, and after a log file was lost.
         self.is_writable = True
-        """False while the disk is full or read-only, and after a log file was lost."""
-        self.file_loss = ""
-        """The message that reports a lost log file, or "" if no file was lost."""
-        self.failure: BaseException | None = None
-        """The fatal error that stopped this node, or None."""
+
+        self.file_loss = ""  # The message that reports a lost log file, or "" if none was lost.
+        self.failure: BaseException | None = None  # The fatal error that stopped this node.
 
     def problems(self) -> Iterator[NodeProblem]:
         if self.failure is not None:
@@ -116,24 +115,27 @@ class MemberRunner:
         self._on_status = on_status
         self._on_fatal = on_fatal
 
+        # They replicate the log. None for a node without a disk.
         self.peers: LogPeers | None = None
-        """The connections that replicate the log. A node without a disk has none."""
+
+        # Called whenever the cluster's members may have changed.
         self.on_change: list[Callable[[], None]] = []
-        """Callbacks that run whenever the cluster's members may have changed."""
+
+        # Called before the node stops because an entry could not be applied.
         self.on_failed_entry: Callable[[FailedEntry], None] | None = None
-        """A callback that runs before the node stops because an entry could not be applied."""
 
         self.driver = Driver(member, self, sink, applied=applied, pump=self._after_steps)
         self.health = EngineHealth()
-        self._changes: dict[int, asyncio.Future[None]] = {}
-        """The result of each pending epoch change, by request id."""
+        self._changes: dict[int, asyncio.Future[None]] = {}  # Pending epoch changes, by request id.
+
+        # Counts down, because the driver recognizes an epoch change by its negative id.
         self._last_change_id = -1
-        """Counts down, because the driver recognizes an epoch change by its negative id."""
-        self.writes_under_way = 0
-        """The number of submitted disk writes that are not durable yet."""
+
+        self.writes_under_way = 0  # The submitted disk writes that are not durable yet.
         self.is_stopping = False
+
+        # The latest load of another node's snapshot.
         self._loading: asyncio.Task[None] | None = None
-        """The latest task that loads a snapshot from another node."""
 
         self._loop = asyncio.get_running_loop()
         self._wakeups = wakeups()

@@ -6,18 +6,15 @@ from typing import Final
 
 from waypost._consensus.core.contract import FOREVER
 
+# A timer that fires this late shows that the process has stalled. Normal jitter is about 1 ms.
 LATE_NS: Final = 5_000_000
-"""How late a timer must fire for the process to be considered stalled.
 
-The threshold is well above the normal timer jitter of about 1 ms.
-"""
+# The remaining time below which an alarm is moved to a later deadline. Such an alarm would
+# otherwise wake a follower needlessly before the next heartbeat arrives.
 _IMMINENT_NS: Final = 110_000_000
-"""The remaining time below which an alarm is moved to a later deadline.
 
-Such an alarm would otherwise wake a follower needlessly before the next heartbeat arrives.
-"""
+# uvloop counts whole milliseconds, so an alarm without this margin would often fire too early.
 _ROUNDING_NS: Final = 1_000_000
-"""uvloop counts whole milliseconds, so an alarm without this margin would often fire too early."""
 
 
 class MemberTime:

@@ -32,58 +32,50 @@ from waypost.errors import CorruptData
 
 log = logging.getLogger("waypost.consensus")
 
+# How much the log must grow between snapshots. A smaller log can be replayed quickly at startup, so
+# a snapshot would not be worth the cost.
 SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
-"""The minimum number of bytes by which the log must grow between snapshots.
 
-A smaller log can be replayed quickly at startup, so a snapshot would not be worth the cost.
-"""
+# The time after which `QUIET_LOG_BYTES_MIN` of log growth is enough for a snapshot. The log stays
+# in memory until the next snapshot, so at a low write rate, memory use would otherwise rise for
+# hours.
 QUIET_S: Final = 300.0
-"""The time after which ``QUIET_LOG_BYTES_MIN`` of log growth is enough for a snapshot.
 
-The log stays in memory until the next snapshot. At a low write rate, memory use would otherwise
-rise for hours.
-"""
-QUIET_LOG_BYTES_MIN: Final = 256 << 10
-"""The log growth below which a snapshot would free too little memory to be worth writing."""
+QUIET_LOG_BYTES_MIN: Final = 256 << 10  # With less growth, a snapshot frees too little memory.
+
+# The minimum time between two small snapshots, which a high write rate would otherwise cause back
+# to back.
 _PAUSE_S: Final = 2.0
-"""The minimum time between two small snapshots.
 
-Without this pause, a high write rate would cause back-to-back snapshots.
-"""
+# A pause ends early once the log has grown by this multiple of `SNAPSHOT_LOG_BYTES_MIN`.
 _OVERDUE_FACTOR: Final = 4
-"""A pause ends early once the log has grown by this multiple of ``SNAPSHOT_LOG_BYTES_MIN``."""
+
+# The minimum delay before a failed snapshot is retried, so that a repair is noticed quickly.
 RETRY_S: Final = 5.0
-"""The minimum delay before a failed snapshot is retried, so that a repair is noticed quickly."""
+
+# The retry delay as a multiple of the failed attempt's duration. Retries use at most 5% CPU.
 _RETRY_FACTOR: Final = 20
-"""The retry delay as a multiple of the failed attempt's duration. Retries use at most 5% CPU."""
+
+# The CPU time spent on encoding before yielding to the event loop. This limits the latency that a
+# snapshot adds to requests.
 _TURN_S_MAX: Final = 0.015
-"""The maximum CPU time to spend encoding a snapshot before yielding to the event loop.
 
-This limits the latency that a snapshot adds to requests.
-"""
+# The bytes encoded before yielding to the event loop. This limits the size of the write buffer.
 _TURN_BYTES_MAX: Final = 4 << 20
-"""The maximum number of snapshot bytes to encode before yielding to the event loop.
 
-This limits the size of the write buffer.
-"""
+# After a snapshot of this size, the node always returns unused memory to the operating system.
+# After smaller ones, it does so at most once in `_RELEASE_S`, because a busy node would soon need
+# the same memory again. Never returning it would make the process grow with every new peak in load.
 _LARGE_BYTES: Final = 32 << 20
-"""The snapshot size from which the node always returns unused memory to the operating system.
 
-After smaller snapshots, it does so once in ``_RELEASE_S``, because a busy node would soon need the
-same memory again. Never returning it would make the process grow with every new peak in load.
-"""
 _RELEASE_S: Final = 300.0
-"""The minimum time between two releases of unused memory after small snapshots."""
+
+# A node without a disk truncates its in-memory log after this many applied entries, which is
+# cheaper than truncating after each.
 COMPACT_ENTRIES: Final = 1024
-"""The number of applied entries after which a node without a disk truncates its in-memory log.
 
-Truncating in batches is cheaper than truncating after every entry.
-"""
+# It also truncates after this many applied bytes, which bounds memory use when entries are large.
 COMPACT_BYTES: Final = 4 << 20
-"""The number of applied bytes after which a node without a disk truncates its in-memory log.
-
-This bounds memory use when entries are large.
-"""
 
 
 class Storage:
@@ -125,20 +117,20 @@ class OwnSnapshots:
         self._disk = disk
         self._run = run
         self._task: asyncio.Task[None] | None = None
-        self._size = 0
-        """The size in bytes of the last snapshot that this process wrote."""
+        self._size = 0  # The bytes of the last snapshot that this process wrote.
         self._began_s = time.monotonic()
-        self._paused_until_s = 0.0
-        """The end of the pause that follows a small or failed snapshot."""
+        self._paused_until_s = 0.0  # A pause follows a small or failed snapshot.
+
+        # The start of the last snapshot after which memory was returned to the system.
         self._released_s = self._began_s
-        """The start of the last snapshot after which memory was returned to the system."""
+
         self._retry: asyncio.TimerHandle | None = None
-        self._compacted = 0
-        """The index up to which a node without a disk has truncated its log."""
+        self._compacted = 0  # The index up to which a node without a disk has truncated its log.
+
+        # The chunks of an external log's snapshot, until they are on disk or being loaded.
         self._staged: list[bytes] | None = None
-        """The chunks of an external log's snapshot, until they are on disk or being loaded."""
-        self._failure = ""
-        """The message that explains why a new snapshot is needed, or "" if none is needed."""
+
+        self._failure = ""  # Why a new snapshot is needed, or "" if none is needed.
 
     def problems(self) -> Iterator[NodeProblem]:
         if self._failure:

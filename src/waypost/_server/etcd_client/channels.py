@@ -26,17 +26,17 @@ from waypost.errors import (
     TimedOut,
 )
 
+# The timeout for one attempt of a call while etcd responds quickly. It is below etcd's own 7 s
+# timeout, so that the client switches to another endpoint sooner.
 CALL_S: Final = 2.0
-"""The timeout for one attempt of an etcd call while etcd responds quickly.
 
-The value is below etcd's own 7 s timeout, so that the client switches to another endpoint sooner.
-"""
+# The longest timeout while etcd is slow. By then, etcd has given up itself.
 CALL_S_MAX: Final = 8.0
-"""The longest timeout for one attempt while etcd is slow. By then, etcd has given up itself."""
+
+# The timeout as a multiple of the slowest recent call, which leaves a margin for variation.
 _CALL_FACTOR: Final = 3
-"""The timeout as a multiple of the slowest recent call, which leaves a margin for variation."""
-_CALL_HALF_LIFE_S: Final = 10.0
-"""The time in which a raised timeout halves, so that failover is soon fast again."""
+
+_CALL_HALF_LIFE_S: Final = 10.0  # A raised timeout decays, so that failover is soon fast again.
 _DEFAULT_PORT: Final = 2379
 
 _OPTIONS: Final = (
@@ -53,17 +53,13 @@ _OPTIONS: Final = (
     ("grpc.use_local_subchannel_pool", 1),
     ("grpc.enable_http_proxy", 0),
 )
+
+# The gRPC metadata that tells an etcd member to reject requests while it has no leader. Without it,
+# calls and watches would hang until a leader is elected.
 _NEEDS_LEADER: Final = ("hasleader", "true")
-"""The gRPC metadata that tells an etcd member to reject requests while it has no leader.
 
-Without this metadata, calls and watches would hang until a leader is elected.
-"""
-
+# Limits the buffered watch messages, in case they arrive faster than the event loop processes them.
 _READ_AHEAD: Final = 64
-"""The maximum number of watch messages to buffer.
-
-The limit bounds memory use if messages arrive faster than the event loop processes them.
-"""
 
 _Metadata = tuple[tuple[str, str], ...]
 
@@ -78,8 +74,7 @@ class _AdaptiveTimeout:
     """The timeout for one attempt, which rises after a slow call and then decays to ``CALL_S``."""
 
     def __init__(self) -> None:
-        self._slowest_s = 0.0
-        """The duration of the slowest recent call, as of the loop time ``_slowest_at_s``."""
+        self._slowest_s = 0.0  # The slowest recent call, as of the loop time `_slowest_at_s`.
         self._slowest_at_s = 0.0
 
     def current_s(self, now_s: float) -> float:

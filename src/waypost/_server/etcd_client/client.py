@@ -34,28 +34,27 @@ from waypost.errors import (
     WaypostError,
 )
 
+# The total time for which an idempotent call is retried. It leaves time for another attempt after
+# two have timed out.
 READ_S: Final = 5.0
-"""The total time for which an idempotent call is retried.
 
-The value leaves time for another attempt after two attempts have timed out.
-"""
+# The cap is low, because the node is unusable without etcd.
 RETRY: Final = Backoff(base_ms=50, cap_ms=500, min_ms=25)
-"""The backoff between attempts. The cap is low, because the node is unusable without etcd."""
+
+# Applies to logins that fail, or whose token etcd soon rejects. Each login costs etcd about 100 ms
+# of CPU for bcrypt, whether or not the password is correct.
 LOGIN: Final = Backoff(base_ms=200, cap_ms=5_000, min_ms=100)
-"""The backoff between logins that fail, or whose token etcd soon rejects.
 
-Each login costs etcd about 100 ms of CPU for bcrypt, whether or not the password is correct.
-"""
-_TOKEN_LASTS_S: Final = 1.0
-"""How long etcd must accept a token for the login to count as successful."""
+_TOKEN_LASTS_S: Final = 1.0  # A login counts as successful if etcd accepts its token this long.
 
+# The gRPC status codes with which etcd rejects a login or a user's permissions.
 _CREDENTIAL_CODES: Final = (
     "PERMISSION_DENIED",
     "UNAUTHENTICATED",
     "FAILED_PRECONDITION",
     "INVALID_ARGUMENT",
 )
-"""The gRPC status codes with which etcd rejects a login or a user's permissions."""
+
 _CREDENTIALS_FIX: Final = (
     "Check the username and password, and that the user's role can read and write under the prefix."
 )
@@ -92,8 +91,7 @@ class EtcdClient:
         self._channels = Channels(settings)
         self._auth = _Authenticator(settings, self._channels)
         self.read_s = READ_S
-        self.cluster_id = 0
-        """The expected etcd cluster id, or 0 to adopt the id from the first response."""
+        self.cluster_id = 0  # The expected id, or 0 to adopt the one in the first response.
 
     @property
     def endpoint(self) -> str:
@@ -250,16 +248,16 @@ class _Authenticator:
     def __init__(self, settings: EtcdSettings, channels: Channels) -> None:
         self._settings = settings
         self._channels = channels
-        self._password = settings.password
-        """The password that etcd last accepted, or the one from the start."""
-        self.token = ""
-        """The token from the latest login, or "" if there is none or it has been discarded."""
+        self._password = settings.password  # The one that etcd last accepted, or the initial one.
+        self.token = ""  # From the latest login, or "" if there is none or it was discarded.
+
+        # The latest login, which all callers without a token wait for.
         self._login: asyncio.Task[str] | None = None
-        """The latest login, which all callers without a token wait for."""
-        self._recent_logins = 0
-        """The number of logins since the last one whose token lasted for ``_TOKEN_LASTS_S``."""
+
+        self._recent_logins = 0  # Since the last login whose token lasted for `_TOKEN_LASTS_S`.
+
+        # The loop time at which the latest login succeeded, or None if it has not.
         self._logged_in_s: float | None = None
-        """The loop time at which the latest login succeeded, or None if it has not."""
 
     def cancel_login(self) -> None:
         if self._login is not None:

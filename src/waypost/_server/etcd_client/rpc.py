@@ -39,8 +39,7 @@ class KeyValue(msgspec.Struct, frozen=True, gc=False):
     key: bytes = b""
     create_revision: int = 0
     mod_revision: int = 0
-    version: int = 0
-    """The number of puts since the key was created, starting at 1."""
+    version: int = 0  # The number of puts since the key was created, starting at 1.
     value: bytes = b""
 
     @property
@@ -95,11 +94,11 @@ class WatchResponse(msgspec.Struct, frozen=True):
 
     header: ResponseHeader
     canceled: bool
-    compact_revision: int
-    """The revision up to which etcd has compacted its history.
 
-    The value is 0 unless the watch failed because its start revision was compacted.
-    """
+    # The revision up to which etcd has compacted its history. It is 0 unless the watch failed
+    # because its start revision was compacted.
+    compact_revision: int
+
     cancel_reason: str
     events: list[Event]
 

@@ -35,23 +35,21 @@ class ClusterSecret:
         """
         _validate(text)
         self.text = text
+
+        # Signs the certificates of nodes and API servers.
         self.registry_key = certificates.registry_key(text.encode())
-        """The key that signs node certificates and API server certificates."""
+
+        # The 32 hexadecimal digits that identify the registry.
         self.fingerprint = certificates.fingerprint(self.registry_key)
-        """The 32 hexadecimal digits that identify the registry."""
+
+        # Signs client certificates. The key is separate, so that they cannot impersonate a node.
         self.clients_key = certificates.clients_key(text.encode())
-        """The key that signs client certificates.
 
-        A separate key is used for clients, so that a client certificate cannot be used to
-        impersonate a node.
-        """
         self.operator_key = certificates.derive(text.encode(), b"waypost operators", SECRET_BYTES)
-        self.peer_name = certificates.derive(text.encode(), b"waypost peers", 16).hex()
-        """The TLS server name (SNI) that nodes send when they connect to each other.
 
-        The accepting node uses this name to queue handshakes from peers separately from handshakes
-        from clients.
-        """
+        # The TLS server name (SNI) that nodes send when they connect to each other. The accepting
+        # node uses it to queue the handshakes of peers separately from those of clients.
+        self.peer_name = certificates.derive(text.encode(), b"waypost peers", 16).hex()
 
     @cached_property
     def services_key(self) -> certificates.SigningKey:

@@ -46,12 +46,11 @@ _PRESENT: Final = "cluster-secret"
 _PREVIOUS: Final = "previous-secret"
 _STAGED: Final = "staged-"
 _RETIRED: Final = "retired-"
-_NODE: Final = "node.pem"
-"""The file that holds the node's private key."""
-_REOPENED: Final = "reopened"
-"""The name of an empty file that exists while ``NodeKeys.is_optional`` is True."""
+_NODE: Final = "node.pem"  # Holds the node's private key.
+_REOPENED: Final = "reopened"  # An empty file that exists while `NodeKeys.is_optional` is True.
+
+# A glob pattern that does not match the longer name of a temporary file.
 _ANY_FINGERPRINT: Final = "?" * 32
-"""The glob pattern of a fingerprint. It does not match the longer name of a temporary file."""
 
 
 class NodeContexts:
@@ -66,12 +65,16 @@ class NodeContexts:
         """``own_key`` returns the node's private key. It is called only once a secret exists."""
         self._name = name
         self._own_key = own_key
+
+        # For incoming connections. Only nodes need to present a certificate.
         self.server_context: ssl.SSLContext | None = None
-        """The context for incoming connections. Only nodes need to present a certificate."""
+
+        # The TLS arguments of `create_connection` when connecting to a peer.
         self.dial_arguments: dict[str, Any] = {}
-        """The TLS arguments to pass to ``create_connection`` when connecting to a peer."""
+
+        # Two server contexts per secret, one for peers and one for clients.
         self._by_server_name: dict[str | None, ssl.SSLContext] = {}
-        """Two server contexts per secret, one for peers and one for clients."""
+
         self._for_unknown_names: ssl.SSLContext | None = None
 
     def rebuild(
@@ -160,10 +163,8 @@ def fingerprint_of(transport: asyncio.BaseTransport) -> str:
 class PeerCredentials(NamedTuple):
     """The credentials from a peer's TLS certificate. Both fields are empty if there was none."""
 
-    key: bytes = b""
-    """The hash of the peer's public key."""
-    fingerprint: str = ""
-    """The fingerprint of the peer's cluster secret."""
+    key: bytes = b""  # The hash of the peer's public key.
+    fingerprint: str = ""  # That of the peer's cluster secret.
 
 
 class NodeKeys:
@@ -175,28 +176,31 @@ class NodeKeys:
         self._own_key: ec.EllipticCurvePrivateKey | None = None
 
         self.present = self._folder.read_secret(_PRESENT)
+
+        # True if the node has restarted with the secret of an earlier run.
         self.were_stored = self.present is not None
-        """True if the node has restarted with the secret of an earlier run."""
+
         self.previous = self._folder.read_secret(_PREVIOUS)
         staged = self._folder.read_secrets(_STAGED + _ANY_FINGERPRINT)
         self.staged = {secret.fingerprint: secret for secret in staged}
-        """The staged secrets, by fingerprint."""
         retired_paths = self._folder.paths(f"{_RETIRED}*")
+
+        # The fingerprints of all secrets that have been rotated out.
         self._retired = {path.name.removeprefix(_RETIRED) for path in retired_paths}
-        """The fingerprints of all secrets that have been rotated out."""
 
+        # The secret from `--secret-file`, if the cluster is not using that secret yet.
         self.given: ClusterSecret | None = None
-        """The secret from ``--secret-file``, if the cluster is not using that secret yet."""
+
+        # True if the cluster accepts nodes that do not have the secret. It is stored on disk, so
+        # that its last known value is available at startup.
         self.is_optional = self._folder.exists(_REOPENED)
-        """True if the cluster accepts nodes that do not have the secret.
 
-        The setting is stored on disk, so that its last known value is available at startup.
-        """
+        # Signs operator tokens while there is no cluster secret.
         self._own_operator_key = secrets.token_bytes()
-        """The key that signs operator tokens while there is no cluster secret."""
 
+        # Called after the TLS contexts have been rebuilt for other secrets.
         self.on_change: list[Callable[[], None]] = []
-        """Callbacks that run after the TLS contexts have been rebuilt for other secrets."""
+
         self.tls = NodeContexts(name, lambda: self.own_key)
         self._rebuild_contexts()
 
@@ -354,8 +358,9 @@ class _KeyFolder:
 
     def __init__(self, data_dir: str) -> None:
         self._path = Path(data_dir) / KEYS if data_dir else None
+
+        # Most nodes never need this thread, so it starts with the first write.
         self._writer: ThreadPoolExecutor | None = None
-        """The writer thread. Most nodes never need it, so it starts with the first write."""
 
     def exists(self, name: str) -> bool:
         return self._path is not None and (self._path / name).exists()

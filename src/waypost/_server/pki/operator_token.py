@@ -13,8 +13,8 @@ from typing import Final
 
 from waypost._base.protocol.access.credentials import OPERATOR_TOKEN
 
+# The user id in a token that was created from the cluster secret rather than for an OS user.
 NO_USER: Final = 0xFFFF_FFFF
-"""The user id in a token that was created from the cluster secret rather than for an OS user."""
 
 
 def operator_token(key: bytes, uid: int = NO_USER) -> str:

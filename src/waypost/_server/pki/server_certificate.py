@@ -31,27 +31,21 @@ from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.server")
 
+# A certificate that the registry issues is renewed after half of its lifetime. 90 days are
+# customary for automatically renewed certificates.
 LIFETIME_S: Final = 90 * 86_400
-"""The lifetime of a certificate that the registry issues.
 
-The certificate is renewed after half of this time. A lifetime of 90 days is customary for
-automatically renewed certificates.
-"""
+# Lets clients accept a new certificate even if their clocks are behind.
 _BACKDATE_S: Final = 86_400
-"""How far into the past the validity period of a new certificate starts.
 
-Backdating lets clients accept the certificate even if their clocks are behind.
-"""
+# The minimum time between checks for a renewed certificate. A check may read files from disk, which
+# would be too slow to do for every connection.
 _REFRESH_INTERVAL_S: Final = 1.0
-"""The minimum time between checks for a renewed certificate.
 
-A check may read files from disk, which would be too slow to do for every connection.
-"""
+# The node warns this long before its certificate expires, so that the operator can obtain a new
+# one.
 WARN_S: Final = 14 * 86_400
-"""How long before the certificate expires the node starts to warn about the expiry.
 
-Two weeks gives the operator enough time to obtain a new certificate.
-"""
 _HTTP: Final = "http/1.1"
 
 
@@ -59,10 +53,8 @@ class ServedCertificate(msgspec.Struct, frozen=True, gc=False):
     """A server certificate and its private key, in PEM format."""
 
     key: bytes
-    chain: bytes
-    """The certificate, followed by any intermediate certificates."""
-    names: frozenset[str]
-    """The names that the certificate was issued for. Empty for a user-supplied certificate."""
+    chain: bytes  # The certificate, followed by any intermediate certificates.
+    names: frozenset[str]  # What it was issued for. Empty for a user-supplied certificate.
     begins_s: float
     ends_s: float
 
@@ -174,8 +166,10 @@ class ServerCertificate:
         self._now = now
         self._refreshed_s = now()
         self._last_error = ""
+
+        # By ALPN name, and by whether `prepare` was applied to them.
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
-        """The cached contexts, by ALPN name and by whether ``prepare`` was applied to them."""
+
         self._use(supplier.newest(None, self._refreshed_s))
 
     def current(self) -> ServedCertificate:

@@ -67,27 +67,19 @@ from waypost.errors import CorruptData, Invalid, Superseded, TimedOut, Unavailab
 
 log = logging.getLogger("waypost.consensus.etcd")
 
+# How long each member has to create the log in etcd before the next member tries. Creating the log
+# uploads the whole registry state, so the members take turns to avoid duplicate uploads.
 TURN_S: Final = 2.0
-"""How long each member has to create the log in etcd before the next member tries.
 
-Creating the log uploads the whole registry state, so the members take turns to avoid duplicate
-uploads.
-"""
-_POLL_S: Final = 0.01
-"""The polling interval during an epoch change.
+_POLL_S: Final = 0.01  # Short, because writes are blocked until an epoch change completes.
 
-Writes are blocked until the change completes, so the interval is short.
-"""
+# The delay between attempts to join an epoch. Retrying immediately would add load to an etcd
+# cluster that may already be overloaded.
 _RETRY_S: Final = 0.5
-"""The delay between attempts to join an epoch.
-
-Retrying immediately would add load to an etcd cluster that may already be overloaded.
-"""
 
 ENDPOINTS: Final = "endpoints"
 PREFIX: Final = "prefix"
-ETCD: Final = "etcd"
-"""The name of the epoch setting that stores the etcd cluster id."""
+ETCD: Final = "etcd"  # The epoch setting that stores the etcd cluster id.
 
 
 class EtcdEpoch:
@@ -121,14 +113,13 @@ class EtcdEpoch:
         )
         self.members = self._list_members()
 
+        # Expires the sessions of lost nodes. It exists only after `enter`, like `_engine`.
         self.expirer: Expirer
-        """Expires the sessions of lost nodes. It exists only after ``enter``, like ``_engine``."""
-        self.is_over = False
-        """True once the node has left the epoch. Events from etcd are then ignored."""
+
+        self.is_over = False  # Once the node has left the epoch, events from etcd are ignored.
         self._core = core
         self._root = root
-        self._join_failure = ""
-        """The error of the latest failed attempt to join the epoch, or "" if there was none."""
+        self._join_failure = ""  # The error of the latest failed attempt, or "" if none failed.
         self._engine: MemberEngine
         self._task: asyncio.Task[None] | None = None
 
@@ -412,17 +403,19 @@ class EtcdLogs:
         If ``access`` has no endpoints, the endpoints and key prefix are taken from the epoch's
         settings.
         """
-        self.present: EtcdEpoch | None = None
-        """The etcd connection for the current epoch, or None if the epoch does not use etcd."""
+        self.present: EtcdEpoch | None = None  # None if the current epoch does not use etcd.
         self._me = me
         self._access = access
         self._core_settings = core_settings
         self._engine: MemberEngine | None = None
+
+        # The tasks that disconnect from epochs that have ended.
         self._finishing: set[asyncio.Task[None]] = set()
-        """The tasks that disconnect from epochs that have ended."""
+
         self._is_stopping = False
+
+        # The settings and the open client of the last preflight check, until an epoch starts.
         self._preflight_client: tuple[EtcdSettings, EtcdClient] | None = None
-        """The settings and the open client of the last preflight check, until an epoch starts."""
 
     def make(self, epoch: Epoch, boot: Boot, now: Ns) -> ExternalCore:
         """Create the core for an epoch and start joining the epoch."""

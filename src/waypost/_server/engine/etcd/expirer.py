@@ -40,41 +40,27 @@ from waypost.errors import TimedOut, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
+# The size of the new log entries at which a snapshot may be taken. A smaller log can be replayed
+# quickly, so a snapshot would not be worth the cost.
 LOG_BYTES_MIN: Final = 16 << 20
-"""The minimum size of the new log entries at which a snapshot is taken.
 
-A smaller log can be replayed quickly, so a snapshot would not be worth the cost.
-"""
+# The number of new log entries at which a snapshot may be taken. If entries are small, their size
+# alone would let too many keys accumulate in etcd.
 LOG_ENTRIES_MIN: Final = 20_000
-"""The minimum number of new log entries at which a snapshot is taken.
 
-If entries are small, the size threshold alone would let too many keys accumulate in etcd.
-"""
+# The estimated cost of replaying one log entry, in bytes of snapshot data. The snapshot size
+# divided by this is the number of entries that triggers the next snapshot. Large snapshots are
+# therefore written less often.
 _BYTES_PER_ENTRY: Final = 1024
-"""The estimated cost of replaying one log entry, expressed in bytes of snapshot data.
 
-The snapshot size is divided by this value to get the number of entries that triggers the next
-snapshot. Large snapshots are therefore written less often.
-"""
-_DELETES: Final = 100
-"""The maximum number of keys to delete in one transaction.
+_DELETES: Final = 100  # Keys per transaction. By default, etcd allows at most 128 operations.
 
-By default, etcd allows at most 128 operations per transaction.
-"""
-
+# The interval between checks for failed nodes and due snapshots. It is much shorter than a node's
+# lease (`LEASE_S`), so it adds little delay to failure detection.
 _INTERVAL_S: Final = 1.0
-"""The interval between checks for failed nodes and due snapshots.
 
-The interval is much shorter than a node's lease (``LEASE_S``), so it adds little delay to failure
-detection.
-"""
-_RETRY_NS: Final = 60_000_000_000
-"""The delay before a failed snapshot is retried. Each attempt uses up space in etcd."""
-_EXPIRES_PER_BATCH: Final = 256
-"""The maximum number of session expirations per log entry.
-
-This keeps each entry far below etcd's request size limit.
-"""
+_RETRY_NS: Final = 60_000_000_000  # After a failed snapshot. Each attempt uses up space in etcd.
+_EXPIRES_PER_BATCH: Final = 256  # Keeps each log entry far below etcd's request size limit.
 
 
 def is_due(snapshot: SnapshotHead | None, entries: int, size: int) -> bool:
@@ -165,15 +151,16 @@ class Expirer:
         self._node_leases = node_leases
         self._engine = engine
         self._core = core
-        self.snapshot_failure = ""
-        """The reason why this node's latest snapshot failed, or "" if it succeeded."""
+        self.snapshot_failure = ""  # Why this node's latest snapshot failed, or "" if it succeeded.
         self._retry_at_ns = 0
 
         sessions = NodeSessions(
             self._node_names, self._sessions_of, self._count_of, self._last_contact_ns
         )
+
+        # The expirations from `_lost_nodes`, until they are proposed.
         self._due: list[Command] = []
-        """The expirations that ``_lost_nodes`` has produced, until they are proposed."""
+
         self._lost_nodes = LostNodes(
             node.name, sessions, self._due.append, node.liveness.build_report
         )

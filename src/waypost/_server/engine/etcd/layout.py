@@ -39,23 +39,20 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._server.etcd_client.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
+# The registry state is stored in chunks that must fit within etcd's default request limit of 1.5
+# MiB.
 CHUNK_BYTES: Final = 1_000_000
-"""The size of the chunks in which the registry state is stored.
 
-Each chunk must fit within etcd's default request limit of 1.5 MiB.
-"""
+# Limits the payload of a log entry, to leave room for the rest of the transaction within that
+# limit.
 BATCH_BYTES_MAX: Final = 1_400_000
-"""The maximum payload size of a log entry.
 
-The limit leaves room for the rest of the transaction within etcd's default request limit of 1.5
-MiB.
-"""
-FORMAT: Final = 2
-"""The version of the layout. Version 1 belongs to builds that were never released."""
-EMPTY_LOG_VERSION: Final = 1
-"""The version of the head key once the log has been created. Each entry adds 1."""
+FORMAT: Final = 2  # Version 1 of the layout belongs to builds that were never released.
+EMPTY_LOG_VERSION: Final = 1  # The head key's version in a new log. Each entry adds 1.
+
+# The only member of an epoch that was created for diskless nodes, because an epoch needs one.
 NO_MEMBER: Final = Peer(name="", address="")
-"""The only member of an epoch that was created for diskless nodes, because an epoch needs one."""
+
 _CROCKFORD: Final = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"
 
 
@@ -66,13 +63,12 @@ class Keys:
         self.init = base + b"/init"
         self.head = base + b"/head"
         self.log = base + b"/log/"
-        self.log_end = base + b"/log0"
-        """The exclusive end of the log's key range.
 
-        "0" is the character that follows "/", so this key is above all keys under ``log/``. The
-        range from ``head`` to this key includes ``init`` and all log entries, but no snapshot
-        chunks.
-        """
+        # The exclusive end of the log's key range. "0" is the character that follows "/", so this
+        # key is above all keys under `log/`. The range from `head` to this key includes `init` and
+        # all log entries, but no snapshot chunks.
+        self.log_end = base + b"/log0"
+
         self.seal = base + b"/seal"
         self.chunk = base + b"/chunk/"
         self.snap = base + b"/snap/"
@@ -122,10 +118,10 @@ class Current(msgspec.Struct, frozen=True):
     format: int
     cluster: str
     epoch: bytes
-    has_log: bool = False
-    """True once a node has created the epoch's log. A missing log has then been deleted."""
+    has_log: bool = False  # A node has created the epoch's log, so a missing log was deleted.
+
+    # The newest cluster version of the build that created the registry, until it has a log.
     initial_version: Annotated[int, since(V2)] = V1
-    """The newest cluster version of the build that created the registry, until it has a log."""
 
 
 class LiveNode(msgspec.Struct, frozen=True):
@@ -133,42 +129,36 @@ class LiveNode(msgspec.Struct, frozen=True):
 
     nid: int
     address: str
-    key: bytes
-    """The hash of the public key that the node presents to its peers, or b"" without a secret."""
-    fingerprint: str = ""
-    """The fingerprint of the secret with which the node joined, or "" without a secret."""
+    key: bytes  # The hash of the public key that it presents to peers, or b"" without a secret.
+    fingerprint: str = ""  # That of the secret with which the node joined, or "" without one.
+
+    # True if the node is about to revoke its lease. etcd reports that like an expiry.
     is_stopping: bool = False
-    """True if the node is about to revoke its lease. etcd reports that like an expiry."""
 
 
 class Init(msgspec.Struct, frozen=True):
     """The value of the ``init`` key, which describes an epoch's initial registry state."""
 
     format: int
-    previous_index: int = msgspec.field(name="s")
-    """The index of the last entry before this epoch."""
+    previous_index: int = msgspec.field(name="s")  # The last entry before this epoch.
     seal_ballot: Ballot
-    digest: str
-    """The SHA-256 digest of the initial state, which results from all earlier entries."""
-    ulid: str
-    """The unique id of the upload. The keys of the state chunks contain this id."""
+    digest: str  # The SHA-256 of the initial state, which results from all earlier entries.
+    ulid: str  # The unique id of the upload. The keys of the state chunks contain it.
     chunks: int
-    cluster_id: str
-    """The id of the etcd cluster. Nodes refuse a log with a different value."""
+    cluster_id: str  # The id of the etcd cluster. Nodes refuse a log with a different value.
     uploader: str
-    chain: int = 0
-    """The header checksum of the entry at ``previous_index``."""
-    raft_term: int = 0
-    """A Raft term that etcd has reached. A lower term later shows that etcd was restored."""
-    raft_surplus: int | None = None
-    """A number by which etcd's Raft index has exceeded its revision, or None if none is recorded.
+    chain: int = 0  # The header checksum of the entry at `previous_index`.
+    raft_term: int = 0  # A term that etcd has reached. A lower one later shows a restore.
 
-    This difference normally never decreases, so a smaller one shows that etcd was restored.
-    """
+    # A number by which etcd's Raft index has exceeded its revision, or None if none is recorded.
+    # This difference normally never decreases, so a smaller one shows that etcd was restored.
+    raft_surplus: int | None = None
+
+    # The cluster id that clients see since a restore was accepted, or "" if there was none.
     registry_id: str = ""
-    """The cluster id that clients see since a restore was accepted, or "" if there was none."""
+
+    # The fingerprint of the secret that the members with a disk had when the epoch began.
     fingerprint: str = ""
-    """The fingerprint of the secret that the members with a disk had when the epoch began."""
 
 
 class SnapshotHead(msgspec.Struct, frozen=True):
@@ -181,8 +171,7 @@ class SnapshotHead(msgspec.Struct, frozen=True):
     chunks: int
     digest: str
     bytes: int
-    chain: int = 0
-    """The header checksum of the entry at ``index``."""
+    chain: int = 0  # The header checksum of the entry at `index`.
 
 
 class LogEntry(msgspec.Struct, frozen=True, gc=False):

@@ -48,30 +48,23 @@ from waypost.errors import CorruptData, Invalid, StorageFailed, TimedOut, Unavai
 
 log = logging.getLogger("waypost.consensus.etcd")
 
+# How often an idle node checks with etcd that it is up to date, at the cost of one small read. Its
+# data would otherwise appear increasingly stale.
 FRESH_S: Final = 1.0
-"""How often an idle node checks with etcd that it is up to date.
 
-Each check costs one small read. Without the checks, the data on an idle node would appear
-increasingly stale.
-"""
+# How often a node checks that etcd accepts writes. Each check costs etcd one consensus round.
 PROBE_S: Final = 2.0
-"""How often a node checks that etcd accepts writes. Each check costs etcd one consensus round."""
+
+# How often a node checks that etcd has a leader, while the node's data is older than `FRESH_S`. The
+# first response then arrives well before the node would count as cut off.
 _PING_S: Final = 0.25
-"""How often a node checks that etcd has a leader, while the node's data is older than ``FRESH_S``.
 
-The first response then arrives well before the node would count as cut off.
-"""
+# Limits the wait for pending writes, so that an unreachable etcd cannot block a shutdown.
 _LEAVE_S: Final = 2.0
-"""How long to wait for pending writes during shutdown.
 
-The timeout prevents an unreachable etcd from blocking the shutdown.
-"""
+# The timeout of an append, including its time in the queue. Appends are sent one at a time, so
+# during an outage the timeouts of all queued appends would otherwise add up.
 RESPONSE_TIMEOUT_S: Final = 15.0
-"""The maximum time to wait for the result of an append, including the time spent in the queue.
-
-Appends are sent one at a time. During an outage, the timeouts of all queued appends would otherwise
-add up.
-"""
 
 
 class _PendingAppend(msgspec.Struct, frozen=True, gc=False):
@@ -81,8 +74,8 @@ class _PendingAppend(msgspec.Struct, frozen=True, gc=False):
     deadline_s: float
 
 
+# The stand-in for an entry that belongs to no pending append of this node.
 _NO_REQUEST: Final = _PendingAppend(request_id=0, deadline_s=0.0)
-"""The stand-in for an entry that belongs to no pending append of this node."""
 
 
 class _ConfirmedReads(msgspec.Struct, frozen=True):
@@ -154,34 +147,32 @@ class EtcdLog:
     ) -> None:
         self.client = client
         self.keys = keys
-        self.base = 0
-        """The index of the entry that precedes the first entry of this epoch."""
-        self.position = LOG_START
-        """The position up to which entries have been delivered."""
+        self.base = 0  # The index just before this epoch's first entry.
+        self.position = LOG_START  # Entries have been delivered up to here.
         self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
         self.entries_since_snapshot = 0
         self.is_sealed = False
-        self.fresh_ns = 0
-        """The latest time at which this node was known to have all committed entries."""
-        self._read_completed_ns = 0
-        """The time at which the latest read completed. ``fresh_ns`` is when that read began."""
-        self._leader_seen_ns = 0
-        """The latest time at which a ping found that etcd has a leader."""
-        self._registry_id = ""
-        """The log's ``registry_id`` at the start.
+        self.fresh_ns = 0  # When this node was last known to have all committed entries.
+        self._read_completed_ns = 0  # When the latest read completed. It began at `fresh_ns`.
+        self._leader_seen_ns = 0  # When a ping last found that etcd has a leader.
 
-        The id changes when an operator accepts the data of an etcd that was restored from a backup.
-        """
+        # The log's `registry_id` at the start. The id changes when an operator accepts the data of
+        # an etcd that was restored from a backup.
+        self._registry_id = ""
+
         self._clock = clock
         self._receiver = receiver
         self.writer = Writer(
             client, keys, node, on_failed=self._append_failed, on_settled=receiver.settled
         )
+
+        # By the ULID of their entry, in the order of their submission.
         self._pending_appends: dict[bytes, _PendingAppend] = {}
-        """The pending appends in the order of their submission, by the ULID of their entry."""
+
+        # The request ids of the reads that etcd has not been asked to confirm yet.
         self._unconfirmed_reads: list[int] = []
-        """The request ids of the reads that etcd has not been asked to confirm yet."""
+
         self._confirmed_reads: list[_ConfirmedReads] = []
         self._read_wanted = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []

@@ -28,19 +28,12 @@ from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
-_PAGE: Final = 32
-"""The maximum number of log entries to read per etcd request.
+_PAGE: Final = 32  # Entries per request, which keeps a response to at most about 45 MB.
+NO_LOCAL_COPY: Final = 0  # The `local_version` of a node that lacks the log's initial state.
 
-Even if all entries have the maximum size, a response is then at most about 45 MB.
-"""
-NO_LOCAL_COPY: Final = 0
-"""The ``local_version`` of a node that lacks the state from which the log starts."""
+# A read is retried only if etcd compacts its history during the read. Reaching this limit therefore
+# means that etcd is compacting almost continuously.
 _ATTEMPTS: Final = 20
-"""The maximum number of attempts to read the log.
-
-A read is retried only if etcd compacts its history during the read. Reaching this limit therefore
-means that etcd is compacting almost continuously.
-"""
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
@@ -50,28 +43,21 @@ class Position(msgspec.Struct, frozen=True, gc=False):
     revision: int
 
 
-LOG_START: Final = Position(version=EMPTY_LOG_VERSION, revision=0)
-"""The position before the first entry."""
+LOG_START: Final = Position(version=EMPTY_LOG_VERSION, revision=0)  # Before the first entry.
 
 
 class LogContents(msgspec.Struct, frozen=True):
     """The snapshot and log entries that ``read`` fetched from etcd."""
 
     init: Init
+
+    # The snapshot that precedes `entries`. If None, the entries start at the reader's previous
+    # position or at the beginning of the log.
     snapshot: SnapshotHead | None
-    """The metadata of the snapshot that precedes ``entries``, if any.
 
-    If this is None, the entries start at the reader's previous position or at the beginning of the
-    log.
-    """
-    chunks: list[bytes]
-    """The encoded registry state to restore before ``entries`` are applied.
-
-    The list is empty if no state needs to be restored.
-    """
+    chunks: list[bytes]  # The encoded state to restore before applying `entries`, if any.
     entries: list[LogEntry]
-    position: Position
-    """The log position after the last entry in this result."""
+    position: Position  # After the last entry in this result.
 
 
 async def read(

@@ -62,32 +62,28 @@ class LogOpener:
     """Opens the log of an epoch for one node, and creates the log if it does not exist."""
 
     client: EtcdClient
-    root: str
-    """The etcd prefix of the registry."""
+    root: str  # The etcd prefix of the registry.
     cluster: str
     epoch: Epoch
     node_name: str
-    dump_state: Callable[[], Iterable[bytes]]
-    """Returns this node's encoded registry state."""
+    dump_state: Callable[[], Iterable[bytes]]  # Returns this node's encoded registry state.
     _: KW_ONLY
-    local_version: int = EMPTY_LOG_VERSION
-    """The version of the head key that corresponds to this node's last entry.
 
-    - ``NO_LOCAL_COPY``: The node lacks the initial state, so another node must create the log.
-    - ``EMPTY_LOG_VERSION``: The node has exactly the initial state, and may create the log.
-    - A higher version: The node has entries of this log, so the log must exist.
-    """
-    chain: int = 0
-    """The header checksum of the entry that precedes the log."""
-    is_member: bool = False
-    """True if the node has its own copy of the data, and False for a diskless node."""
-    fingerprint: str = ""
-    """The fingerprint of the members' secret."""
+    # The version of the head key that corresponds to this node's last entry.
+    # - `NO_LOCAL_COPY`: The node lacks the initial state, so another node must create the log.
+    # - `EMPTY_LOG_VERSION`: The node has exactly the initial state, and may create the log.
+    # - A higher version: The node has entries of this log, so the log must exist.
+    local_version: int = EMPTY_LOG_VERSION
+
+    chain: int = 0  # The header checksum of the entry that precedes the log.
+    is_member: bool = False  # A member has its own copy of the data, and a diskless node has none.
+    fingerprint: str = ""  # That of the members' secret.
 
     def __post_init__(self) -> None:
         self._keys = keys_of(self.root, self.cluster, self.epoch)
+
+        # The digest of the state that this node has uploaded, if it tried to create the log.
         self._uploaded_digest: str | None = None
-        """The digest of the state that this node has uploaded, if it tried to create the log."""
 
     async def open(self) -> LogContents:
         """Return the part of the log that this node is missing.

@@ -25,31 +25,22 @@ from waypost.errors import CorruptData, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
-Guard = tuple[bytes, int]
-"""An etcd key and its creation revision."""
+Guard = tuple[bytes, int]  # An etcd key and its creation revision.
 
+# Long enough for a node's lease to survive a typical etcd leader election, and short enough to
+# detect a failed node quickly.
 LEASE_S: Final = 5
-"""The TTL of a node's etcd lease, in seconds.
 
-The TTL is long enough for the lease to survive a typical etcd leader election, and short enough to
-detect a failed node quickly.
-"""
+# etcd delays a renewal for up to two disk syncs. With this interval, the lease survives syncs of 2
+# s.
 RENEW_S: Final = 0.5
-"""The interval between lease renewals.
 
-etcd delays a renewal for up to two disk syncs. With this interval, the lease survives syncs of 2 s.
-"""
-_RETRY_S: Final = 0.5
-"""The delay before a failed etcd request is retried.
+_RETRY_S: Final = 0.5  # Allows several retries of a failed request before the lease expires.
 
-The delay is short enough to allow several retries before the lease expires.
-"""
+# How long a node counts as missing after it has lost its lease. A missing node may still serve
+# clients, which need a few seconds to move to another node. The time must be limited, because
+# nothing removes a diskless node that has crashed.
 _MISSING_NS: Final = 60_000_000_000
-"""How long a node counts as missing after it has lost its lease.
-
-A missing node may still serve clients, which need a few seconds to move to another node. The time
-must be limited, because nothing removes a diskless node that has crashed.
-"""
 
 
 class NodeLeases:
@@ -70,18 +61,14 @@ class NodeLeases:
         self._clock = clock
         self._lease = 0  # The id of this node's lease, or 0 before the first one is granted.
         self.tasks: list[asyncio.Task[None]] = []
-        self.alive = {node: own}
-        """The nodes that hold a lease, by name."""
-        self.lost_ns: dict[str, int] = {}
-        """The time at which each node's liveness key disappeared from etcd, by node name."""
-        self._stopped: set[str] = set()
-        """The nodes in ``lost_ns`` that announced their shutdown."""
+        self.alive = {node: own}  # The nodes that hold a lease, by name.
+        self.lost_ns: dict[str, int] = {}  # When each node's liveness key disappeared, by name.
+        self._stopped: set[str] = set()  # The nodes in `lost_ns` that announced their shutdown.
         self._on_change = on_change
-        self.guard: Guard | None = None
-        """The expirer key and its creation revision, or None if this node does not hold that key.
 
-        The node that holds the key is responsible for expiring the sessions of failed nodes.
-        """
+        # The expirer key, or None if this node does not hold it. The node that holds the key
+        # expires the sessions of failed nodes.
+        self.guard: Guard | None = None
 
     @property
     def missing(self) -> frozenset[str]:

@@ -8,15 +8,12 @@ from waypost._consensus.core.contract import Nid
 from waypost._server.registry.node import Node
 from waypost._server.transport.peer_frames import PeerHello
 
-ANYWAY: Final = "anyway"
-"""The name of the epoch setting that permits an etcd without authentication."""
+ANYWAY: Final = "anyway"  # The epoch setting that permits an etcd without authentication.
 
 
 class Participant(msgspec.Struct, frozen=True):
     """The local node's identity in an etcd epoch."""
 
-    nid: Nid
-    """The member id that the core uses. A diskless node is not in the epoch, so it borrows one."""
+    nid: Nid  # The member id for the core. A diskless node is not in the epoch, so it borrows one.
     node: Node
-    hello: PeerHello
-    """The node's identity toward its peers, which has the node's own id."""
+    hello: PeerHello  # The node's identity toward its peers, which has the node's own id.

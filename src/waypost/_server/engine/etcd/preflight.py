@@ -22,19 +22,15 @@ from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.registry.node import Node
 from waypost.errors import Invalid, WaypostError
 
+# The default size limit of etcd's database. The check assumes it, because the etcd API does not
+# report the configured limit.
 QUOTA_DEFAULT: Final = 2 << 30
-"""The default size limit of etcd's database.
 
-The check assumes this value, because the etcd API does not report the configured limit.
-"""
+# The test transaction is as large as the largest that Waypost sends, which deletes old log entries
+# after a snapshot.
 _OPERATIONS: Final = 100
-"""The number of operations in the test transaction.
 
-The number matches the largest transaction that Waypost sends, which deletes old log entries after a
-snapshot.
-"""
-_TIMEOUT_S: Final = 5.0
-"""The timeout for each check. The value matches the timeout for real writes (``WRITE_S``)."""
+_TIMEOUT_S: Final = 5.0  # For each check. It matches the timeout of real writes (`WRITE_S`).
 
 # The alarm types of etcd's API
 _NO_SPACE = 1

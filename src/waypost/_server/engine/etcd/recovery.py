@@ -45,8 +45,8 @@ from waypost.errors import Unavailable
 
 log = logging.getLogger("waypost.consensus.etcd")
 
+# How often a recovery looks for running nodes. The lease of a crashed node lasts a few seconds.
 _POLL_S: Final = 1.0
-"""How often a recovery looks for running nodes. The lease of a crashed node lasts a few seconds."""
 
 
 def log_loss(stored_log: LogContents, failed: FailedEntry) -> None:

@@ -34,15 +34,14 @@ from waypost.errors import CorruptData, Invalid, TimedOut, unsupported_format
 
 log = logging.getLogger("waypost.consensus.etcd")
 
+# A setup step normally needs two attempts, one to write a key and one to read it back. The others
+# allow for timeouts.
 ATTEMPTS: Final = 5
-"""The maximum number of attempts for each setup step.
 
-A step normally needs two attempts, one to write a key and one to read it back. The other attempts
-allow for timeouts.
-"""
 _ENGINE: Final = "etcd"
+
+# The start of an epoch's keys after the prefix. Other keys may belong to a nested prefix.
 _EPOCH_KEY: Final = re.compile(rb"[0-9a-f]{16}/[0-9a-f]{16}/")
-"""The start of an epoch's keys after the prefix. Other keys may belong to a nested prefix."""
 
 
 async def create_registry(client: EtcdClient, root: str) -> bool:

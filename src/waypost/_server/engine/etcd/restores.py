@@ -27,10 +27,10 @@ from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
 
+# Replaces the cluster id in the `init` key once a restore is detected.
 _RESTORED: Final = "restored"
-"""The value that replaces the cluster id in the ``init`` key once a restore has been detected."""
-_UNKNOWN_INDEX: Final = 0
-"""Stands for etcd's Raft index if this node has no permission to read it."""
+
+_UNKNOWN_INDEX: Final = 0  # Stands for etcd's Raft index if this node may not read it.
 
 
 def restore_error(client: EtcdClient, evidence: str) -> CorruptData:

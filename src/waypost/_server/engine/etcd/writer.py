@@ -39,18 +39,14 @@ from waypost.errors import (
 
 log = logging.getLogger("waypost.consensus.etcd")
 
+# How long a write is retried before its outcome is reported as unknown. The value is longer than a
+# typical etcd leader election.
 WRITE_S: Final = 5.0
-"""How long a write is retried before its outcome is reported as unknown.
 
-The value is longer than a typical etcd leader election.
-"""
-NEVER: Final = 1 << 62
-"""An etcd revision that no key will ever have."""
+NEVER: Final = 1 << 62  # An etcd revision that no key will ever have.
+
+# If all attempts to take over the node name conflict, another process must be using the same name.
 _TAKE_OVER_ATTEMPTS: Final = 4
-"""The maximum number of attempts to take over the node name in etcd.
-
-If all attempts conflict, another process must be using the same name.
-"""
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -60,11 +56,9 @@ class Item(msgspec.Struct, frozen=True):
     ulid: bytes
     kind: int
     payload: bytes
-    guard: tuple[bytes, int] | None
-    """An optional (key, revision) condition.
 
-    The write succeeds only if the etcd key exists and was created at that revision.
-    """
+    # If set, the write succeeds only if this key exists and was created at this revision.
+    guard: tuple[bytes, int] | None
 
 
 class Writer:
@@ -97,20 +91,14 @@ class Writer:
         self._owner_created = 0
         self._owner_version = 0
 
-        self.is_reachable = True
-        """True if etcd responded to the most recent write or read."""
-        self.failure = ""
-        """The error of the latest request that etcd did not respond to."""
-        self.rejection = ""
-        """The reason why etcd rejects writes, or "" if it accepts them."""
-        self._last_response = 0.0
-        """The event loop time of etcd's latest response."""
+        self.is_reachable = True  # etcd responded to the most recent write or read.
+        self.failure = ""  # The error of the latest request that etcd did not respond to.
+        self.rejection = ""  # Why etcd rejects writes, or "" if it accepts them.
+        self._last_response = 0.0  # In the event loop's time.
 
         self.write_s = WRITE_S
-        self.transactions = 0
-        """The number of successful writes."""
-        self.seconds = 0.0
-        """The total duration of the successful writes."""
+        self.transactions = 0  # The number of successful writes.
+        self.seconds = 0.0  # The total time that those writes took.
 
     @property
     def is_busy(self) -> bool:
