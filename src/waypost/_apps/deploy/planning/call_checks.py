@@ -12,7 +12,14 @@ from waypost._apps.deploy.planning.context import DeployContext
 from waypost._apps.deploy.planning.schedule import Failed, Waiting
 from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
-from waypost._base.protocol.reports.traffic import FAILURES_MIN, REPORT_S, SAMPLE_MIN
+from waypost._base.protocol.reports.failures import (
+    FAILURES_MIN,
+    SAMPLE_MIN,
+    FailureCount,
+    latest,
+    total_of,
+)
+from waypost._base.protocol.reports.traffic import REPORT_S
 
 WATCH_S: Final = 10.0  # The longest wait for a version's calls. Every caller reports in this time.
 # The calls to the old replicas during which the new ones get a sample, unless they are avoided.
@@ -25,29 +32,22 @@ _REPLACED: Final = "It has replaced the old version."
 _Finding = Literal["works", "fails", "both fail", "unknown"]
 
 
-class _Count(NamedTuple):
-    calls: int = 0
-    failed: int = 0
+def _is_failing(count: FailureCount) -> bool:
+    return count.failed >= SAMPLE_MIN and count.has_mostly_failed
 
-    @property
-    def share(self) -> float:
-        return self.failed / self.calls if self.calls else 0.0
 
-    @property
-    def is_failing(self) -> bool:
-        return self.failed >= SAMPLE_MIN and self.share > 0.5
-
-    @property
-    def is_working(self) -> bool:
-        """Whether a sample has mostly succeeded, or fewer calls have all succeeded."""
-        return self.share <= 0.5 if self.calls >= SAMPLE_MIN else self.calls > 0 and not self.failed
+def _is_working(count: FailureCount) -> bool:
+    """Return True if a sample has mostly succeeded, or fewer calls have all succeeded."""
+    if count.calls >= SAMPLE_MIN:
+        return not count.has_mostly_failed
+    return count.calls > 0 and not count.failed
 
 
 class _Comparison(NamedTuple):
     """The calls of the new and the old replicas."""
 
-    new: _Count
-    old: _Count
+    new: FailureCount
+    old: FailureCount
     # Whether callers give the new replicas far fewer calls than the old ones.
     is_avoided: bool = False
 
@@ -56,10 +56,10 @@ class _Comparison(NamedTuple):
         new = self.new
         old = self.old
         # A caller ejects a failing replica before it has had a full sample.
-        is_ejected = is_final and self.is_avoided and new.failed >= FAILURES_MIN and new.share > 0.5
-        if new.is_failing or is_ejected:
-            if old.share >= new.share / 2:
-                return "both fail" if is_final or old.is_failing else "unknown"
+        is_ejected = self.is_avoided and new.failed >= FAILURES_MIN and new.has_mostly_failed
+        if _is_failing(new) or (is_final and is_ejected):
+            if old.calls and not new.is_much_worse_than(old):
+                return "both fail" if is_final or _is_failing(old) else "unknown"
             # If a dependency has only just broken, the old replicas' share is still rising.
             is_clear = old.calls >= SAMPLE_MIN and not old.failed
             return "fails" if is_final or is_clear else "unknown"
@@ -147,13 +147,13 @@ class CallChecks:
                 do_all_work &= self._conclude(step, version, count)
         return do_all_work
 
-    def _conclude(self, step: Step, version: str, count: _Count) -> bool:
+    def _conclude(self, step: Step, version: str, count: FailureCount) -> bool:
         """Report a version that fails its calls, and return False if the deploy must fail."""
         watch = self._watches.get((step.name, version))
-        comparison = _Comparison(count, watch.comparison.old if watch else _Count())
-        if watch and watch.finding == "fails" and not count.is_working:
+        comparison = _Comparison(count, watch.comparison.old if watch else FailureCount())
+        if watch and watch.finding == "fails" and not _is_working(count):
             comparison = watch.comparison  # No later call shows that it has recovered.
-        elif not count.is_failing:
+        elif not _is_failing(count):
             return True
 
         log = f"Log: {self._context.logs_command(step.name)}"
@@ -182,7 +182,7 @@ class CallChecks:
             recent = self._context.fleet.lead.calls(step.name)
             for version in kept:
                 rows = _of_version(recent.versions if recent else (), version, math.inf)
-                if _latest(rows, _NOW_S).is_failing:
+                if _is_failing(_latest(rows, _NOW_S)):
                     yield step.name, version
 
     def _await_finding(
@@ -194,7 +194,7 @@ class CallChecks:
         patience_s: float,
     ) -> Waiting[_Watch]:
         began_s = self._clock.now()
-        comparison = _Comparison(_Count(), _Count())
+        comparison = _Comparison(FailureCount(), FailureCount())
         was_called = before is not None and before.is_called
 
         while True:
@@ -221,20 +221,20 @@ class CallChecks:
 
     def _await_latest(
         self, name: str, version: str, since_s: float, deadline_s: float
-    ) -> Waiting[_Count]:
+    ) -> Waiting[FailureCount]:
         """Count a version's latest calls, of those that were reported after ``since_s``.
 
         A failing version has until the deadline to recover, because a step may have stopped or
         repaired its dependency.
         """
-        count = _Count()
+        count = FailureCount()
         while recent := self._context.fleet.lead.calls(name):
             if not recent.is_called:  # Its last calls may be from before a repair.
-                return _Count()
+                return FailureCount()
 
             now_s = self._clock.now()
             count = _latest(_of_version(recent.versions, version, now_s - since_s), _NOW_S)
-            if count.is_working or now_s >= deadline_s:
+            if _is_working(count) or now_s >= deadline_s:
                 break
             text = (
                 "Checking that its calls succeed now that the whole release runs, for at most "
@@ -253,13 +253,13 @@ def _compare(
     recent: RecentCalls, before: RecentCalls | None, version: str, run_s: float, healthy_s: float
 ) -> _Comparison:
     """Compare a version that has run for ``run_s``, and was healthy for ``healthy_s`` of that."""
-    new = _total(_of_version(recent.versions, version, run_s))
+    new = total_of(_of_version(recent.versions, version, run_s))
     if before is not None:
         stopped = [row for row in before.versions if row.version != version]
         return _Comparison(new, _latest(stopped, REPORT_S))
 
     others = [row for row in recent.versions if row.version != version]
-    meanwhile = _total(row for row in others if row.age_s <= healthy_s)
+    meanwhile = total_of(row for row in others if row.age_s <= healthy_s)
     is_avoided = new.calls < SAMPLE_MIN and meanwhile.calls >= _AVOIDED_CALLS
 
     # A dependency may have broken since the new version started, or may already work again.
@@ -272,16 +272,7 @@ def _of_version(rows: Iterable[VersionCalls], version: str, run_s: float) -> lis
     return [row for row in rows if row.version == version and row.age_s <= run_s]
 
 
-def _latest(rows: Sequence[VersionCalls], seconds: float) -> _Count:
+def _latest(rows: Sequence[VersionCalls], seconds: float) -> FailureCount:
     """Count the reports of the last seconds, and as many earlier ones as a sample needs."""
-    taken = list[VersionCalls]()
-    for row in sorted(rows, key=lambda row: row.age_s):
-        if row.age_s > seconds and _total(taken).calls >= SAMPLE_MIN:
-            break
-        taken.append(row)
-    return _total(taken)
-
-
-def _total(rows: Iterable[VersionCalls]) -> _Count:
-    listed = list(rows)
-    return _Count(sum(row.calls for row in listed), sum(row.failed for row in listed))
+    newest_first = sorted(rows, key=lambda row: row.age_s)
+    return latest(newest_first, is_old=lambda row: row.age_s > seconds, calls_min=SAMPLE_MIN)

@@ -18,18 +18,6 @@ import msgspec
 
 Level = Literal["normal", "impaired", "failing"]
 
-# The failures that show a fault if most calls fail. Fewer are noise. The number cannot be higher,
-# because callers stop calling an instance after three failures.
-FAILURES_MIN: Final = 3
-SAMPLE_MIN: Final = 5  # The failures that are needed to show a fault if most calls succeed.
-# The share of failed calls from which the level is "failing". One broken instance of three exceeds
-# this share, but the first steps of a rollout do not.
-FAILING_SHARE: Final = 0.25
-# The share of failed calls above which the level is "impaired". Many healthy services fail a
-# percent or two of their calls. A small sample of those calls can reach this share by chance, so
-# `SAMPLE_MIN` further failures are required.
-_IMPAIRED_SHARE: Final = 0.05
-
 BUCKETS_PER_DOUBLING: Final = 3  # Each bucket of the histogram ends 26% above the previous one.
 BUCKETS: Final = 64  # The last one holds every latency above about 160 s.
 _FIRST_BOUND_NS: Final = 100_000  # The first bucket's end. Hardly any network call is faster.
@@ -87,19 +75,6 @@ _BOUNDS_NS: Final = [
 # Returns the histogram bucket for a latency in nanoseconds. Every call uses it, so it is a
 # `partial`, which is faster than a Python function.
 bucket_of: Final[Callable[[int], int]] = partial(bisect_right, _BOUNDS_NS)
-
-
-def level_of(failed: float, total: float) -> Level:
-    """Judge ``total`` calls or attempts, of which ``failed`` have failed.
-
-    All displays use this one rule. The decisions that move traffic, such as avoiding an instance or
-    rolling back, have their own.
-    """
-    if failed >= max(SAMPLE_MIN, FAILING_SHARE * total):
-        return "failing"
-    if failed >= FAILURES_MIN and failed > total / 2:
-        return "failing"
-    return "impaired" if failed >= _IMPAIRED_SHARE * total + SAMPLE_MIN else "normal"
 
 
 def upper_bound_s(bucket: float) -> float:

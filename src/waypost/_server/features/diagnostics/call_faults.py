@@ -16,8 +16,8 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._base.protocol.native.diagnostics import Cause, TrafficFigures
+from waypost._base.protocol.reports.failures import SAMPLE_MIN
 from waypost._base.protocol.reports.statuses import CONNECT, NO_INSTANCE
-from waypost._base.protocol.reports.traffic import SAMPLE_MIN
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node

@@ -21,15 +21,19 @@ ignored, because it cannot know whether a retry has succeeded.
 from collections.abc import Callable, Mapping
 from itertools import pairwise
 from math import inf
-from typing import Final, NamedTuple
+from typing import Final
 
-from waypost._base.protocol.reports.traffic import (
+import msgspec
+
+from waypost._base.protocol.reports.failures import (
     FAILING_SHARE,
-    REPORT_S,
     SAMPLE_MIN,
-    CallCounts,
+    Period,
+    current_period,
+    latest,
     level_of,
 )
+from waypost._base.protocol.reports.traffic import REPORT_S, CallCounts
 from waypost._server.features.traffic.slots import Unreported
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.registry.consumers import CALLED_S
@@ -50,37 +54,21 @@ FORGET_S: Final = 600.0  # An idle identity's calls are kept, so that rare failu
 PROVIDERS: Final = "its providers"
 
 
-class _Period(NamedTuple):
-    """The calls from the reports of one identity that arrived at about the same time."""
-
-    began_s: float
-    succeeded: int
-    failed: int
-
-
-class _Caller:
+class _Caller(msgspec.Struct, gc=False):
     """The latest calls of one identity to one service."""
 
-    __slots__ = ("is_failing", "periods", "unrouted_s", "until_s")
-
-    def __init__(self) -> None:
-        self.periods: list[_Period] = []
-        self.is_failing = False
-        self.until_s = 0.0  # The next report is then overdue, and `is_failing` is ignored.
-        self.unrouted_s = -inf  # The time of the latest call that found no instance.
+    periods: list[Period] = []
+    is_failing: bool = False
+    until_s: float = 0.0  # The next report is then overdue, and `is_failing` is ignored.
+    unrouted_s: float = -inf  # The time of the latest call that found no instance.
 
     def add(self, counts: CallCounts, now_s: float) -> None:
         periods = self.periods
-        period = _Period(now_s, counts.answered, counts.failed)
-        # Merge the reports that arrive within half a report interval into one period.
-        if periods and now_s - periods[-1].began_s < REPORT_S / 2:
-            began_s, succeeded, failed = periods.pop()
-            period = _Period(began_s, succeeded + counts.answered, failed + counts.failed)
-        periods.append(period)
-
+        period = current_period(periods, Period, now_s, keep=_PERIODS_MAX)
+        period.succeeded += counts.answered
+        period.failed += counts.failed
         if counts.no_instance:
             self.unrouted_s = now_s
-        del periods[:-_PERIODS_MAX]
 
         # The next report is overdue after twice the longest recent gap, within fixed bounds.
         gaps_s = [later.began_s - earlier.began_s for earlier, later in pairwise(periods)]
@@ -93,17 +81,14 @@ class _Caller:
 
         If those have a failure but too few calls for a judgment, older periods count as well.
         """
-        succeeded = 0
-        failed = 0
-        for period in reversed(self.periods):
-            is_old = now_s - period.began_s >= _LATEST_S
-            needs_older_periods = failed > 0 and succeeded + failed < _CALLS_MIN
-            if is_old and not needs_older_periods:
-                break
-            succeeded += period.succeeded
-            failed += period.failed
 
-        self.is_failing = level_of(failed, succeeded + failed) == "failing"
+        def is_old(period: Period) -> bool:
+            return now_s - period.began_s >= _LATEST_S
+
+        sample = latest(reversed(self.periods), is_old, calls_min=0)
+        if sample.failed and sample.calls < _CALLS_MIN:
+            sample = latest(reversed(self.periods), is_old, calls_min=_CALLS_MIN)
+        self.is_failing = sample.level == "failing"
 
 
 class CallHealth:

@@ -22,8 +22,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from waypost._base.protocol.native.diagnostics import FailingRoute
+from waypost._base.protocol.reports.failures import FAILURES_MIN
 from waypost._base.protocol.reports.statuses import CONNECT, UNKNOWN
-from waypost._base.protocol.reports.traffic import FAILURES_MIN, InstanceCounts
+from waypost._base.protocol.reports.traffic import InstanceCounts
 from waypost._server.features.traffic.slots import Reporter, TrafficClock
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.runtime.chunking import Steps

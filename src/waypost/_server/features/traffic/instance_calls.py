@@ -6,7 +6,7 @@ when attempts succeed again, when the instance restarts, or after ``RETAINED_S``
 ``instance_faults`` has the rules of that judgment, which it applies to each side separately.
 """
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final
@@ -15,19 +15,14 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
+from waypost._base.protocol.reports.attempt_keys import OVERDUE_BUCKET
+from waypost._base.protocol.reports.failures import FailureCount, total_of
 from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, RESET
-from waypost._base.protocol.reports.traffic import (
-    OVERDUE_S,
-    REPORT_S,
-    Counts,
-    InstanceCounts,
-    bucket_of,
-)
+from waypost._base.protocol.reports.traffic import REPORT_S, Counts, InstanceCounts
 from waypost._server.features.traffic.instance_faults import (
     RETAINED_S,
     SLOW_BUCKET,
     AttemptHistory,
-    FailureCount,
     InstanceFault,
     ServiceAttempts,
 )
@@ -37,8 +32,6 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
-# From this latency on, an attempt was reported as overdue before it ended.
-_OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 1_000_000_000)
 _HISTORIES_MAX: Final = 2 * ROWS_MAX  # In total. An instance has one for each of the two sides.
 # Searching for old reports at most this often saves CPU time.
 _EXPIRY_INTERVAL_S: Final = 2 * REPORT_S
@@ -65,11 +58,6 @@ def _combined(by_providers: InstanceFault, by_callers: InstanceFault) -> Instanc
     # A fault *stands out* if the other instances are known to fail less. One side is enough to show
     # that, because the other side may have no reports on those instances.
     return fault._replace(stands_out=by_providers.stands_out or by_callers.stands_out)
-
-
-def _failures_and_attempts(periods: list[tuple[int, FailureCount]]) -> tuple[int, int]:
-    counts = [count for _, count in periods]
-    return sum(count.failed for count in counts), sum(count.attempts for count in counts)
 
 
 class _Service(msgspec.Struct, gc=False):
@@ -146,7 +134,7 @@ class InstanceCalls:
         slowest = max(counts.latency, default=0)
         if counts.errors or counts.client_errors or counts.overdue or slowest >= SLOW_BUCKET:
             self.unusual[name] = now_s
-        if slowest >= _OVERDUE_BUCKET:
+        if slowest >= OVERDUE_BUCKET:  # The attempt was reported as overdue before it ended.
             service.long_call_s = now_s
 
         # A TCP connection does not show a success, because its responses may all be errors.
@@ -214,8 +202,7 @@ class InstanceCalls:
         if service is None or now_s - service.called_s > _RECENT_S:
             return RecentCalls(is_called=False, versions=[])
 
-        calls = Counter[tuple[str, int]]()
-        failed = Counter[tuple[str, int]]()
+        counts = defaultdict[tuple[str, int], FailureCount](FailureCount)
         for instance_id in {*service.by_callers.instances, *service.by_providers.instances}:
             yield
             histories = [side.instances.get(instance_id) for side in service.sides]
@@ -224,11 +211,11 @@ class InstanceCalls:
                 continue
 
             # Both sides may report the same attempt, so take the one that has seen more.
-            for age_s, count in max(sides, key=_failures_and_attempts):
-                calls[version, age_s] += count.attempts
-                failed[version, age_s] += count.failed
+            fuller = max(sides, key=lambda periods: total_of(count for _, count in periods))
+            for age_s, count in fuller:
+                counts[version, age_s] += count
 
-        rows = [VersionCalls(*key, calls[key], failed[key]) for key in sorted(calls)]
+        rows = [VersionCalls(*key, counts[key].calls, counts[key].failed) for key in sorted(counts)]
         return RecentCalls(now_s - service.called_s <= silence_s, rows)
 
     def has_succeeded(self, name: ServiceName) -> bool:

@@ -14,15 +14,21 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from waypost._base.protocol.reports.failures import (
+    FAILURES_MIN,
+    SAMPLE_MIN,
+    FailureCount,
+    Period,
+    current_period,
+    latest,
+    total_of,
+)
 from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, FAILURES, TIMEOUT, UNKNOWN
 from waypost._base.protocol.reports.traffic import (
     BUCKETS,
-    FAILURES_MIN,
     REPORT_S,
-    SAMPLE_MIN,
     Counts,
     bucket_of,
-    level_of,
     upper_bound_s,
 )
 from waypost._server.runtime.chunking import Steps
@@ -61,11 +67,6 @@ _DILUTION_MAX: Final = 5
 _TICKS_PER_S: Final = 4  # The precision with which the times of reports are compared.
 
 
-class FailureCount(NamedTuple):
-    failed: int
-    attempts: int
-
-
 class _Unanswered(NamedTuple):
     """The attempts from one machine that have had no response since its last success."""
 
@@ -74,14 +75,11 @@ class _Unanswered(NamedTuple):
     last_s: float
 
 
-class _Period(msgspec.Struct, gc=False):
-    """The attempts on one instance in the reports that arrive within half a report interval."""
+class _Period(Period):
+    """The attempts on one instance in one period."""
 
-    began_s: float
     ended_s: float = -inf
     failed_s: float = inf  # The time of the first report with a failure.
-    succeeded: int = 0
-    failed: int = 0
     throttled: int = 0  # The failures with the status 429, which is no server error.
     quickest: int = BUCKETS  # The lowest latency bucket. The initial value is above all buckets.
     # The highest median of the reports as a latency bucket, or None if none had latencies.
@@ -108,13 +106,8 @@ class AttemptHistory(msgspec.Struct, gc=False):
         ``failed`` is the number of errors, or the number of hanging attempts if that is higher.
         ``machine`` is the caller's address, or "" if it is unknown or the provider reports.
         """
-        periods = self.periods
         succeeded = counts.requests - counts.errors
-        if not periods or now_s - periods[-1].began_s >= REPORT_S / 2:
-            periods.append(_Period(now_s))
-            del periods[:-_PERIODS_MAX]
-
-        period = periods[-1]
+        period = current_period(self.periods, _Period, now_s, keep=_PERIODS_MAX)
         period.ended_s = max(period.ended_s, now_s)
         period.succeeded += succeeded
         period.failed += failed
@@ -147,33 +140,36 @@ class AttemptHistory(msgspec.Struct, gc=False):
     def is_failing(self) -> bool:
         """Return True if a large share of the latest attempts has failed.
 
-        The sample is built from the newest period backwards. For example, ten failures followed by
-        a period with three successes are a repair. If they are followed by only one success, the
-        sample includes the ten failures, and the instance is still failing.
+        For example, ten failures followed by a period with three successes are a repair. If they
+        are followed by only one success, the sample includes the ten failures, and the instance is
+        still failing.
         """
+        if self._is_repaired():
+            return False
+
+        newest_s = self.periods[-1].began_s
+        sample = latest(
+            reversed(self.periods),
+            is_old=lambda period: newest_s - period.began_s > _REPORT_GAP_S,
+            calls_min=SAMPLE_MIN,
+        )
+        return sample.level == "failing"
+
+    def _is_repaired(self) -> bool:
+        """Return True if so many attempts have succeeded that earlier failures do not count."""
         succeeded = 0
-        failed = 0
         for period in reversed(self.periods):
-            if succeeded >= _SUCCESSES_MIN and not failed:
-                break  # The newer periods show a repair, so earlier failures do not count.
-
-            is_old = self.periods[-1].began_s - period.began_s > _REPORT_GAP_S
-            if is_old and succeeded + failed >= SAMPLE_MIN:
-                break  # An old period is only needed to fill up a small sample.
-
+            if period.failed or succeeded >= _SUCCESSES_MIN:
+                break
             succeeded += period.succeeded
-            failed += period.failed
-
-        return level_of(failed, succeeded + failed) == "failing"
+        return succeeded >= _SUCCESSES_MIN
 
     def is_flaky(self) -> bool:
         """Return True if failures keep occurring among successes, at an abnormal rate."""
         # An outage that has ended leaves at most two periods with both successes and failures.
         mixed = [bool(period.failed and period.succeeded) for period in self.periods]
-        failed = sum(period.failed for period in self.periods)
-        total = failed + sum(period.succeeded for period in self.periods)
         is_ongoing = sum(mixed) >= _PATTERN_PERIODS and any(mixed[-_PATTERN_PERIODS:])
-        return is_ongoing and level_of(failed, total) != "normal"
+        return is_ongoing and total_of(self.periods).level != "normal"
 
     def since_failures(self) -> list[tuple[float, FailureCount]]:
         """Return the start of each run of failures, with the attempts since then, newest first.
@@ -199,7 +195,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
         return [
             (
                 int(now_s - period.began_s),
-                FailureCount(period.failed - period.throttled, period.failed + period.succeeded),
+                FailureCount(period.failed - period.throttled, period.calls),
             )
             for period in self.periods
             if now_s - period.began_s <= seconds
@@ -463,7 +459,7 @@ class _Timeline:
 
 
 def _works(group: FailureCount) -> bool:
-    return group.failed <= _USUAL_FAILURE_SHARE * group.attempts
+    return group.failed <= _USUAL_FAILURE_SHARE * group.calls
 
 
 def _may_be_diluted(own: FailureCount, others: FailureCount, instances: int) -> bool:
@@ -473,8 +469,8 @@ def _may_be_diluted(own: FailureCount, others: FailureCount, instances: int) -> 
     about the same number of failures.
     """
     has_as_many = own.failed * instances <= 2 * others.failed
-    is_near = own.failed * others.attempts < _DILUTION_MAX * others.failed * own.attempts
-    return own.failed < own.attempts and has_as_many and is_near
+    is_near = own.failed * others.calls < _DILUTION_MAX * others.failed * own.calls
+    return own.failed < own.calls and has_as_many and is_near
 
 
 def _fails_more(own: FailureCount, group: FailureCount, size: int, *, is_selected: bool) -> bool:
@@ -483,14 +479,14 @@ def _fails_more(own: FailureCount, group: FailureCount, size: int, *, is_selecte
     The group has ``size`` instances. One that ``is_selected`` for its few failures may have been
     lucky, so it proves less.
     """
-    if own.failed * group.attempts <= 2 * group.failed * own.attempts:
+    if not own.is_much_worse_than(group):
         return False
     if _may_be_diluted(own, group, size):
         return False
 
     limit = _CHANCE_IF_OTHERS_FAIL
     if _works(group):
-        limit = _CHANCE_IF_DEAD if own.failed == own.attempts else _CHANCE_IF_OTHERS_WORK
+        limit = _CHANCE_IF_DEAD if own.failed == own.calls else _CHANCE_IF_OTHERS_WORK
     return _chance_of(own, group) <= (limit / 10 if is_selected else limit)
 
 
@@ -500,9 +496,9 @@ def _chance_of(own: FailureCount, group: FailureCount) -> float:
     It is the first term of Fisher's exact test. At twice the rate, the others add at most as much.
     """
     return exp(
-        _log_choices(own.attempts, own.failed)
-        + _log_choices(group.attempts, group.failed)
-        - _log_choices(own.attempts + group.attempts, own.failed + group.failed)
+        _log_choices(own.calls, own.failed)
+        + _log_choices(group.calls, group.failed)
+        - _log_choices(own.calls + group.calls, own.failed + group.failed)
     )
 
 

@@ -17,6 +17,7 @@ from operator import add
 from typing import Final, get_args
 
 from waypost._base.protocol.native.diagnostics import TrafficFigures
+from waypost._base.protocol.reports.failures import level_of
 from waypost._base.protocol.reports.statuses import (
     CANCELED,
     CONNECT,
@@ -29,7 +30,6 @@ from waypost._base.protocol.reports.traffic import (
     OVERDUE_S,
     Counts,
     TrafficSource,
-    level_of,
     upper_bound_s,
 )
 

@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from waypost._base.protocol.reports.failures import level_of
 from waypost._base.protocol.reports.routes import (
     GRPC,
     ROUTES_PER_REPORT_MAX,
@@ -11,7 +12,6 @@ from waypost._base.protocol.reports.routes import (
     is_route,
     route_of,
 )
-from waypost._base.protocol.reports.traffic import level_of
 
 
 @pytest.mark.parametrize(

@@ -26,6 +26,7 @@ from collections.abc import Iterable, Mapping
 from math import ceil, log2
 from typing import Final, NamedTuple
 
+from waypost._base.protocol.reports.attempt_keys import OVERDUE_BUCKET
 from waypost._base.protocol.reports.traffic import (
     BUCKETS_PER_DOUBLING,
     OVERDUE_S,
@@ -53,7 +54,6 @@ NO_ROUTE_RATE_MIN: Final = 0.002
 # The client errors with which servers respond to a path or a method that they lack.
 NO_ROUTE_STATUSES: Final = ("404", "405", "410", "UNIMPLEMENTED")
 
-_OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
 # The highest usual latency at which an overdue call is a fault, and not merely a slow call.
 _QUICK_BUCKET: Final = bucket_of(OVERDUE_S * 10**9 // 2)
 
@@ -198,7 +198,7 @@ def _count_ended_or_overdue(counts: Counts) -> int:
     A long attempt is reported twice: in ``overdue`` when it becomes overdue, and in ``requests``
     when it ends. The second report is left out here.
     """
-    return counts.requests - _count_above(counts, _OVERDUE_BUCKET) + counts.overdue
+    return counts.requests - _count_above(counts, OVERDUE_BUCKET) + counts.overdue
 
 
 class _Percentile(NamedTuple):

@@ -17,10 +17,12 @@ Two cases have too few calls for that test. ``ColdCalls`` judges the latency of 
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from math import exp, inf, log, log1p, sqrt
 from typing import Final, Literal, NamedTuple, get_args
 
+import msgspec
+
+from waypost._base.protocol.reports.failures import FailureCount
 from waypost._base.protocol.reports.traffic import BUCKETS_PER_DOUBLING, Counts
 
 Signal = Literal[
@@ -292,8 +294,7 @@ def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> floa
     return DOUBT if mean > log(_DOUBTFUL_SLOWDOWN) else 0.0
 
 
-@dataclass(slots=True)
-class Failures:
+class Failures(msgspec.Struct, gc=False):
     """The calls and errors of both versions that one reporter has counted since the canary began.
 
     The canary has a fault if all of these hold:
@@ -305,33 +306,23 @@ class Failures:
 
     For example, a canary that fails 4 of 6 calls has a fault if the old version fails 1 of 100. It
     has none if the old version fails 60 of 100 (rule 2), or 40 of 100 (rule 3).
-
-    The fields whose names begin with "old" are the old version's, and the others the canary's.
     """
 
-    calls: int = 0
-    errors: int = 0
-    old_calls: int = 0
-    old_errors: int = 0
+    new: FailureCount = FailureCount()
+    old: FailureCount = FailureCount()
     # The canary's errors during *outages*, in which the old version failed most of its calls.
     outage_errors: int = 0
 
     def __add__(self, other: Failures) -> Failures:
-        return Failures(
-            self.calls + other.calls,
-            self.errors + other.errors,
-            self.old_calls + other.old_calls,
-            self.old_errors + other.old_errors,
-            self.outage_errors + other.outage_errors,
-        )
+        outage_errors = self.outage_errors + other.outage_errors
+        return Failures(self.new + other.new, self.old + other.old, outage_errors)
 
     def add(self, counts: Counts, *, is_new: bool) -> None:
+        count = FailureCount(counts.errors, counts.requests)
         if is_new:
-            self.calls += counts.requests
-            self.errors += counts.errors
+            self.new += count
         else:
-            self.old_calls += counts.requests
-            self.old_errors += counts.errors
+            self.old += count
 
     def record_outage(self, new: Counts, old: Counts) -> None:
         """Count the canary's errors of one period as ``outage_errors``, if it was an outage.
@@ -339,20 +330,19 @@ class Failures:
         A canary gets most of its calls in the last step, and the old version does not. The totals
         from ``add`` alone would therefore blame the canary for an outage in that step.
         """
-        if old.errors > old.requests / 2:
+        if FailureCount(old.errors, old.requests).has_mostly_failed:
             self.outage_errors += new.errors
 
     @property
     def is_fault(self) -> bool:
         """Whether all three rules hold."""
-        return (
-            self.calls >= _FAULT_CALLS_MIN and self._has_mostly_failed and not self._may_be_chance
-        )
+        has_enough_calls = self.new.calls >= _FAULT_CALLS_MIN
+        return has_enough_calls and self._has_mostly_failed and not self._may_be_chance
 
     @property
     def is_suspicious(self) -> bool:
         """Whether only the canary has failed most of its calls. Rules 1 and 3 need not hold."""
-        return self._has_mostly_failed and not self.has_old_mostly_failed
+        return self._has_mostly_failed and not self.old.has_mostly_failed
 
     @property
     def is_clearly_worse(self) -> bool:
@@ -360,13 +350,9 @@ class Failures:
         return self.is_suspicious and not self._may_be_chance
 
     @property
-    def has_old_mostly_failed(self) -> bool:
-        return self.old_errors > self.old_calls / 2
-
-    @property
     def _has_mostly_failed(self) -> bool:
         """Whether the canary has failed most of its calls without an excuse (rule 2)."""
-        return self.errors - self.excused_errors > self.calls / 2
+        return FailureCount(self.new.failed - self.excused_errors, self.new.calls).has_mostly_failed
 
     @property
     def excused_errors(self) -> int:
@@ -375,19 +361,20 @@ class Failures:
         If the old version fails most of its calls overall, these are all of the canary's errors.
         Otherwise, they are the errors during outages.
         """
-        if self.old_calls >= _OLD_SAMPLE_MIN and self.has_old_mostly_failed:
-            return self.errors
-        return self.outage_errors if self.old_errors >= _OLD_SAMPLE_MIN else 0
+        if self.old.calls >= _OLD_SAMPLE_MIN and self.old.has_mostly_failed:
+            return self.new.failed
+        return self.outage_errors if self.old.failed >= _OLD_SAMPLE_MIN else 0
 
     @property
     def _may_be_chance(self) -> bool:
         """Whether chance can explain the difference between the error rates (against rule 3)."""
-        has_old_error_rate = self.old_errors > 0 and self.old_calls >= _OLD_SAMPLE_MIN
-        if not (self.calls and has_old_error_rate):
+        new = self.new
+        old = self.old
+        has_old_error_rate = old.failed > 0 and old.calls >= _OLD_SAMPLE_MIN
+        if not (new.calls and has_old_error_rate):
             return False
 
         # This is the z-test for the difference between two proportions.
-        joint_rate = (self.errors + self.old_errors) / (self.calls + self.old_calls)
-        deviation = sqrt(joint_rate * (1 - joint_rate) * (1 / self.calls + 1 / self.old_calls))
-        excess = self.errors / self.calls - self.old_errors / self.old_calls
-        return excess <= _DEVIATIONS_MIN * deviation
+        joint_rate = (new + old).share
+        deviation = sqrt(joint_rate * (1 - joint_rate) * (1 / new.calls + 1 / old.calls))
+        return new.share - old.share <= _DEVIATIONS_MIN * deviation

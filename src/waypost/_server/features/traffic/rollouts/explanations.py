@@ -6,6 +6,7 @@ from typing import Final
 
 from msgspec.structs import asdict
 
+from waypost._base.protocol.reports.failures import FailureCount
 from waypost._base.protocol.reports.statuses import UNKNOWN
 from waypost._base.protocol.reports.traffic import OVERDUE_S, upper_bound_s
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
@@ -139,19 +140,22 @@ def describe_evidence(suspicion: Signal | None, new: Sums, old: Sums) -> str:
 
 def describe_failures(version: str, failures: Failures) -> str:
     """Return the reason for rejecting a version that has failed most calls of a witness."""
-    why = f"Version {version} failed {failures.errors:,} of {failures.calls:,} calls"
-    if not failures.old_calls:
+    why = f"Version {version} failed {_out_of(failures.new)} calls"
+    if not failures.old.calls:
         return f"{why}, and the old version had no calls to compare with."
-    return f"{why}, against {failures.old_errors:,} of {failures.old_calls:,} for the old version."
+    return f"{why}, against {_out_of(failures.old)} for the old version."
 
 
 def describe_repair(version: str, failures: Failures) -> str:
     """Return the reason for accepting a version before its holds have ended."""
     return (
         f"Version {version} was accepted at once, because the old version failed "
-        f"{failures.old_errors:,} of {failures.old_calls:,} calls, against {failures.errors:,} of "
-        f"{failures.calls:,}."
+        f"{_out_of(failures.old)} calls, against {_out_of(failures.new)}."
     )
+
+
+def _out_of(count: FailureCount) -> str:
+    return f"{count.failed:,} of {count.calls:,}"
 
 
 def describe_suspicion(signal: Signal, version: str) -> str:

@@ -19,9 +19,10 @@ instead, which work with fewer calls if one version fails most of them:
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from waypost._base.protocol.reports.traffic import REPORT_S
 from waypost._base.protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
@@ -288,7 +289,7 @@ def failing_witness(witnesses: Witnesses) -> _Testimony | None:
     for names in groups:
         total = sum((by_name[name] for name in names), Failures())
         if total.is_fault:
-            errors = {name: by_name[name].errors for name in names}
+            errors = {name: by_name[name].new.failed for name in names}
             return _Testimony(total, _ranked_names(errors))
 
     served = witnesses.provider_failures()
@@ -302,7 +303,7 @@ def failing_total(witnesses: Witnesses) -> _Testimony | None:
     """
     called = _total_failures(witnesses.callers.values())
     if called.is_clearly_worse:
-        errors = {name: caller.failures.errors for name, caller in witnesses.callers.items()}
+        errors = {name: caller.failures.new.failed for name, caller in witnesses.callers.items()}
         return _Testimony(called, _ranked_names(errors))
 
     served = witnesses.provider_failures()
@@ -313,7 +314,7 @@ def proven_repair(witnesses: Witnesses) -> _Testimony | None:
     """Return the counts and their witnesses if the canary repairs a mostly failing version."""
     # The tenants that have called the old version decide, or else the providers do. Each tenant is
     # a list with the comparisons of its identities.
-    tenants = [tenant for tenant in witnesses.tenants.values() if _total_failures(tenant).old_calls]
+    tenants = [tenant for tenant in witnesses.tenants.values() if _total_failures(tenant).old.calls]
     if tenants:
         names = witnesses.successful_callers()
     else:
@@ -324,8 +325,8 @@ def proven_repair(witnesses: Witnesses) -> _Testimony | None:
     total = sum(by_tenant, Failures())
     # Most tenants must agree. Otherwise, one tenant could report invented errors of the old
     # version, and have the canary accepted early for everyone.
-    agreeing = [failures for failures in by_tenant if failures.has_old_mostly_failed]
-    if not total.has_old_mostly_failed or len(agreeing) <= len(tenants) / 2:
+    agreeing = [failures for failures in by_tenant if failures.old.has_mostly_failed]
+    if not total.old.has_mostly_failed or len(agreeing) <= len(tenants) / 2:
         return None
 
     evidence = [[comparison.old_is_worse for comparison in tenant] for tenant in tenants]
