@@ -35,7 +35,12 @@ from waypost._apps.supervisor.child import Program, Stop
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.host_names import server_names
 from waypost._base.net.host_port import join_host_port
-from waypost._base.os.cache_files import replace_cache_file, unit_directory
+from waypost._base.os.cache_files import (
+    ORIGINAL_FILE,
+    SUPERSEDED_FILE,
+    replace_cache_file,
+    unit_directory,
+)
 from waypost._base.os.machine_id import machine_id
 from waypost._base.os.signals import on_signals
 from waypost._base.os.terminal import warn
@@ -143,7 +148,7 @@ class _Original(msgspec.Struct, frozen=True):
         return _copy_text(self.confirmation, f"the original was running at {self.address}")
 
 
-_CACHE_FILES: Final = {_StopOrder: "superseded.json", _Original: "original.json"}
+_CACHE_FILES: Final = {_StopOrder: SUPERSEDED_FILE, _Original: ORIGINAL_FILE}
 
 
 class _Inquiry:

@@ -7,7 +7,13 @@ import os
 import stat
 from contextlib import suppress
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, Final
+
+# What Waypost itself keeps in the cache of a systemd unit, beside the program's files.
+_OWN_DIRECTORY: Final = "waypost"
+MEMBERS_FILE: Final = "members-{fingerprint}.json"
+SUPERSEDED_FILE: Final = "superseded.json"
+ORIGINAL_FILE: Final = "original.json"
 
 
 def open_cache_file(path: Path) -> BinaryIO:
@@ -80,7 +86,7 @@ def directory_default(connection_file: Path | None = None) -> Path | None:
     xdg_directory = os.environ.get("XDG_CACHE_HOME", "")
     for base in (Path(xdg_directory), unit_directory()):
         if base is not None and base.is_absolute():
-            return base / "waypost"
+            return base / _OWN_DIRECTORY
 
     with suppress(RuntimeError, OSError):  # A container's user may have no home.
         directory = Path.home() / ".cache" / "waypost"
@@ -96,6 +102,12 @@ def unit_directory() -> Path | None:
     # The variable may list several directories.
     directory = Path(os.environ.get("CACHE_DIRECTORY", "").partition(os.pathsep)[0])
     return directory if directory.is_absolute() else None
+
+
+def is_own_entry(entry: Path) -> bool:
+    """Return True if an entry of a unit's cache is Waypost's, rather than the program's."""
+    names = _OWN_DIRECTORY, SUPERSEDED_FILE, ORIGINAL_FILE
+    return entry.name in names or entry.match(MEMBERS_FILE.format(fingerprint="*"))
 
 
 def temporary_directory() -> Path | None:

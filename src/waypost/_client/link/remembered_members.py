@@ -21,7 +21,12 @@ from typing import Final
 import msgspec
 
 from waypost._base.decoding import UNDECODABLE
-from waypost._base.os.cache_files import open_cache_file, replace_cache_file, unit_directory
+from waypost._base.os.cache_files import (
+    MEMBERS_FILE,
+    open_cache_file,
+    replace_cache_file,
+    unit_directory,
+)
 from waypost._base.protocol.access.addresses import (
     ADDRESS_DEFAULT,
     ADDRESSES_MAX,
@@ -86,7 +91,7 @@ def _path_of(registry: ConnectionString) -> Path | None:
     directory = unit_directory()
     if not registry.fingerprint or directory is None:
         return None
-    return directory / f"members-{registry.fingerprint}.json"
+    return directory / MEMBERS_FILE.format(fingerprint=registry.fingerprint)
 
 
 def _read(registry: ConnectionString) -> _Content:

@@ -4,11 +4,9 @@ A replica's unit runs ``waypost run`` with saved copies of the application's fil
 program's variables, so that a later edit in the release folder has no effect.
 """
 
-import re
 import sys
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Final
 
 from waypost._apps.deploy import systemd_host as host
 from waypost._apps.deploy import units
@@ -24,10 +22,8 @@ from waypost._apps.file.files import DEFAULT_FILE
 from waypost._apps.file.local_programs import LocalProgram
 from waypost._apps.file.private_ports import PROXY_PORTS_VARIABLE
 from waypost._apps.file.saved_variables import saved_text
+from waypost._base.os.cache_files import is_own_entry
 from waypost._base.protocol.native.applications import instance_id_of
-
-# What Waypost itself keeps in a program's cache.
-_OWN_CACHE: Final = re.compile(r"waypost|(members-.*|superseded|original)\.json")
 
 
 class ReplicaSettings:
@@ -180,7 +176,7 @@ class ReplicaSettings:
             texts += [file.read_text("utf-8") for file in self._state.directory.glob("*.unit")]
             has_moved = any(f"={option}\n" in text for text in texts)
             entries = (self._root / listed.lstrip("/")).glob("*")
-            if not has_moved and not all(_OWN_CACHE.fullmatch(entry.name) for entry in entries):
+            if not has_moved and not all(map(is_own_entry, entries)):
                 return {}
 
         is_taken = "JAVA_TOOL_OPTIONS" in own_env
