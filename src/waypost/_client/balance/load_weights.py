@@ -44,10 +44,10 @@ _PROCESSES_MAX: Final = 256  # Per instance. Entries accumulate as a server repl
 class _Sums:
     """The decaying totals of one instance's load reports.
 
-    ``completed``, ``failed`` and ``open_s`` are sums of the fields of ``LoadReport``. A round is
-    one update of the weights.
+    ``completed``, ``failed`` and ``open_s`` are sums of the fields of ``LoadReport``.
     """
 
+    # This is no struct, whose slower assignments would make a round take 8% longer.
     __slots__ = (
         "by_process",
         "completed",

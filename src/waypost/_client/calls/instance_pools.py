@@ -20,8 +20,6 @@ A pool is closed for one of these reasons, but never while it has a call in flig
 
 Reasons 2 to 4 leave each service at least ``POOLS_MIN`` pools. A client closes only its own pools,
 and only during its calls, because the pools may belong to an event loop.
-
-Divides a process's limit on pooled connections between its HTTP and gRPC clients.
 """
 
 import os
@@ -31,6 +29,8 @@ import weakref
 from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final
+
+import msgspec
 
 from waypost._base.os.rng import random
 from waypost._base.protocol.calls.destinations import Destination, WantedPort, destination_of
@@ -67,7 +67,10 @@ def connections_max() -> int:
 
 
 class ConnectionBudget:
-    """The number of connections that each client has. Threads share it without a lock."""
+    """Divides a process's limit on pooled connections between its HTTP and gRPC clients.
+
+    It holds the number of connections that each client has. Threads share it without a lock.
+    """
 
     def __init__(self) -> None:
         self._connections_by_client: dict[int, int] = {}
@@ -135,16 +138,13 @@ class _ServicePools[P]:
         return sum(connections[POOLS_MIN:])  # The first pools are exempt.
 
 
-class _Shortcut[P]:
+class _Shortcut[P](msgspec.Struct, eq=False):
     """The pool that a target has used last. It is valid for one registration and certificate."""
 
-    def __init__(
-        self, instance: Instance, certificate: object, entry: _Entry[P], group: _ServicePools[P]
-    ) -> None:
-        self.instance = instance
-        self.certificate = certificate
-        self.entry = entry
-        self.group = group
+    instance: Instance
+    certificate: object
+    entry: _Entry[P]
+    group: _ServicePools[P]
 
 
 class InstancePools[P]:

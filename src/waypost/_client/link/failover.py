@@ -64,18 +64,6 @@ class Attempt(msgspec.Struct, frozen=True, gc=False):
 class NodeFailover:
     """The order in which one client tries the addresses of a registry."""
 
-    __slots__ = (
-        "_at",
-        "_delay_max_ms",
-        "_failures",
-        "_given",
-        "_order",
-        "_random",
-        "_was_busy",
-        "_was_refused",
-        "_whys",
-    )
-
     def __init__(self, addresses: Sequence[Address], random: Callable[[], float]) -> None:
         """Shuffle the addresses. ``random`` must return numbers in [0, 1)."""
         self._random = random

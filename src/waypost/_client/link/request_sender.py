@@ -40,8 +40,6 @@ class RequestRetryBudget:
     Invariant: ``0 <= _tokens <= TOKENS_MAX``.
     """
 
-    __slots__ = ("_at_ms", "_tokens")
-
     def __init__(self, now_ms: int) -> None:
         self._tokens = TOKENS_MAX
         self._at_ms = now_ms

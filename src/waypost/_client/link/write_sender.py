@@ -46,24 +46,21 @@ class _QueuedCommand[T](msgspec.Struct, frozen=True):
     cost: int
 
 
-class WriteBatch[T]:
+class WriteBatch[T](msgspec.Struct, eq=False):
     """A group of commands that are sent in one WRITE frame with a fixed id.
 
     If the response is lost, the batch is resent unchanged with the same id, possibly on another
     connection. The registry applies it once and replays the original response.
     """
 
-    __slots__ = ("body", "id", "may_be_applied", "number", "sent_at", "tags")
-
-    def __init__(self, number: int, batch_id: int, body: bytes, tags: list[T]) -> None:
-        self.number = number
-        self.id = batch_id
-        self.body = body
-        self.tags = tags
-        # An earlier attempt has ended without a definite response, because it timed out or the
-        # sender stopped. The current attempt does not count, even if it still awaits its response.
-        self.may_be_applied = False
-        self.sent_at = 0.0  # The event loop time at which the batch was first sent.
+    number: int
+    id: int
+    body: bytes
+    tags: list[T]
+    # An earlier attempt has ended without a definite response, because it timed out or the sender
+    # stopped. The current attempt does not count, even if it still awaits its response.
+    may_be_applied: bool = False
+    sent_at: float = 0.0  # The event loop time at which the batch was first sent.
 
 
 class WriteWindow[T]:
@@ -77,8 +74,6 @@ class WriteWindow[T]:
     created starting with its first entry. Each command has an opaque tag, by which the sender finds
     the receiver of its outcome. This class performs no I/O.
     """
-
-    __slots__ = ("_in_flight", "_made", "_next_id", "_waiting")
 
     def __init__(self, next_id: Callable[[], int]) -> None:
         self._next_id = next_id

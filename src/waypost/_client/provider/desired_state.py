@@ -74,30 +74,6 @@ _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
 class DesiredInstance:
     """The desired state of one instance, and the version that the registry has acknowledged."""
 
-    __slots__ = (
-        "acknowledged",
-        "checks",
-        "crash",
-        "denial",
-        "error",
-        "has_been_sent",
-        "has_default_host",
-        "has_default_id",
-        "health",
-        "in_flight",
-        "instance",
-        "is_denial_final",
-        "is_namespace_assumed",
-        "missed_at",
-        "name",
-        "rival_incarnation",
-        "session",
-        "state",
-        "version",
-        "why",
-        "why_unable",
-    )
-
     def __init__(
         self,
         instance: Instance,
@@ -132,11 +108,10 @@ class DesiredInstance:
         self.has_been_sent = False  # A command was sent that may have registered the instance.
 
         # What the registry has reported apart from the outcomes of commands
-
+        self.rival_incarnation = 0  # Of another process that has registered the same id, or 0.
         # The latest revision at which the instance was missing from the session, or 0. A response
         # with this or an earlier revision does not show that the instance is registered.
         self.missed_at: Revision = 0
-        self.rival_incarnation = 0  # That of another process that has registered the same id, or 0.
 
         # The result
         self.state: RegistrationState = "pending"
@@ -196,8 +171,6 @@ class NextStep(Enum):
 
 
 class DesiredState:
-    __slots__ = ("__weakref__", "_instances")
-
     def __init__(self) -> None:
         self._instances: dict[tuple[str, str], DesiredInstance] = {}
         _states.add(self)
