@@ -16,3 +16,7 @@ processes never need the adapter.
 """
 
 __all__: list[str] = []
+
+# The httpx extension, or the attribute in requests, that tells which URL has redirected to a
+# request. It is defined here because the patches need it long before they load `_client.calls`.
+REDIRECTED_BY = "waypost_redirected_by"

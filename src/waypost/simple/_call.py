@@ -21,14 +21,11 @@ from waypost._client.calls.request import HeaderItems
 from waypost._client.calls.router import CallRouter, shared_route
 from waypost._client.consumer.service import LiveService
 from waypost.errors import NoInstance
+from waypost.integrations import REDIRECTED_BY
 from waypost.integrations.httpx._call import classify_httpx_error, timeouts_of_attempt
 from waypost.integrations.httpx._connections import resolving_first, with_spares
 from waypost.integrations.httpx._deferred_context import DeferredContext
-from waypost.integrations.httpx._internals import (
-    REDIRECTED_BY,
-    annotate_redirects,
-    wrap_network_backend,
-)
+from waypost.integrations.httpx._internals import annotate_redirects, wrap_network_backend
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import origin_of, url_of
 

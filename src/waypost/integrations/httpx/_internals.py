@@ -4,19 +4,18 @@ import sys
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any
 
+from waypost.integrations import REDIRECTED_BY
 from waypost.integrations._library_changes import warn_of_missing
-
-# The request extension with the origin that has redirected to the request.
-REDIRECTED_BY: Final = "waypost_redirected_by"
 
 
 @cache
 def annotate_redirects(module: Any) -> None:
     """Make all clients of a library set ``REDIRECTED_BY``, and change nothing else.
 
-    A transport cannot find that origin by itself, because another transport may have requested it.
+    The extension holds the origin that has redirected to the request. A transport cannot find that
+    origin by itself, because another transport may have requested it.
     """
     try:
         client_class = module._client.BaseClient

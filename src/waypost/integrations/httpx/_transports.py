@@ -21,10 +21,11 @@ from waypost._client.calls.balancer import Balancer, router_of
 from waypost._client.calls.chosen_proxy import is_chosen
 from waypost._client.calls.instance_pools import InstancePools
 from waypost._client.calls.redirects import refusal_of_redirect, with_scheme
+from waypost.integrations import REDIRECTED_BY
 from waypost.integrations.httpx._call import AsyncHttpxCall, SyncHttpxCall, TransportState
 from waypost.integrations.httpx._connections import InstanceTransport
 from waypost.integrations.httpx._deferred_context import DeferredContext
-from waypost.integrations.httpx._internals import REDIRECTED_BY, annotate_redirects, proxy_transport
+from waypost.integrations.httpx._internals import annotate_redirects, proxy_transport
 from waypost.integrations.httpx._library import HttpxLibrary
 from waypost.model import Instance
 

@@ -11,6 +11,7 @@ from functools import partial, wraps
 from typing import Any
 from urllib.parse import urlsplit
 
+from waypost.integrations import REDIRECTED_BY
 from waypost.integrations._client_patches import (
     POOLS,
     balancer_for,
@@ -19,7 +20,7 @@ from waypost.integrations._client_patches import (
     with_method,
 )
 from waypost.integrations._patches import UnsupportedVersionError
-from waypost.integrations.requests._sessions import REDIRECTED_BY, annotate_requests
+from waypost.integrations.requests._sessions import annotate_requests
 from waypost.integrations.urllib3._client_patch import require_supported
 lazy from waypost._client.calls.balancer import router_of
 lazy from waypost._client.calls.instance_pools import InstancePools

@@ -6,15 +6,15 @@ An adapter sees neither the session nor the responses of the session's other ada
 from functools import cache, wraps
 from typing import Any, Final
 
-# The attribute of a request with the URL whose response has redirected to it.
-REDIRECTED_BY: Final = "waypost_redirected_by"
+from waypost.integrations import REDIRECTED_BY
+
 # The attribute of a request with `session.proxies`, which the environment can override.
 SESSION_PROXIES: Final = "waypost_session_proxies"
 
 
 @cache
 def annotate_requests(session_class: Any) -> None:
-    """Make all sessions set the two attributes. Nothing else about their requests changes."""
+    """Make all sessions set ``REDIRECTED_BY`` and ``SESSION_PROXIES``, and change nothing else."""
     original_prepare = session_class.prepare_request
     original_rebuild = session_class.rebuild_method
 
