@@ -65,7 +65,8 @@ class ServiceRegistry:
                     "embedded=True, but not both.",
                     field="address",
                 )
-            self._embedded = _start_embedded()
+            require_server()
+            self._embedded = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
             self.address = self._embedded.server.native_address
 
         try:
@@ -269,8 +270,3 @@ class ServiceRegistry:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-
-def _start_embedded() -> ServerThread:
-    require_server()
-    return ServerThread(ServerConfig(native_port=0, http_port=None)).start()

@@ -493,7 +493,10 @@ class ServicePool:
         if why_eject and endpoint.ejection.returns_ns <= now_ns:  # It is not ejected yet.
             self._eject(endpoint, why_eject, now_ns)
         elif endpoint.seems_down and self._detector.needs_ejected_peers(endpoint, now_ns):
-            self._readmit_peers(endpoint, now_ns)
+            # All instances in use are failing. An ejected one may have recovered in the meantime,
+            # so it is now the better chance.
+            self._detector.cancel_ejections_of_peers(endpoint, now_ns)
+            self._update_shares(now_ns)
         elif now_ns >= self._shares_due_ns:
             self._update_shares(now_ns)
 
@@ -520,14 +523,6 @@ class ServicePool:
         """Make the shares due as soon as ``_UPDATE_PAUSE_NS`` allows."""
         earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
         self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
-
-    def _readmit_peers(self, endpoint: TrackedEndpoint, now_ns: int) -> None:
-        """End the ejections of an instance's peers, because all instances in use are failing.
-
-        An ejected instance may have recovered in the meantime, so it is now the better chance.
-        """
-        self._detector.cancel_ejections_of_peers(endpoint, now_ns)
-        self._update_shares(now_ns)
 
     def _eject(self, endpoint: TrackedEndpoint, why: str, now_ns: int) -> None:
         returns_ns = endpoint.ejection.eject(why, now_ns, self._random())

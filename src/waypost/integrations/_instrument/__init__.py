@@ -7,7 +7,6 @@ Every process of the program imports this package, possibly before gevent patche
 library. It must not import ``ssl`` or ``asyncio``, start a thread or open a connection.
 """
 
-from collections.abc import KeysView
 from typing import Any, Unpack
 
 from waypost.integrations._client_patches import switch_patches
@@ -43,8 +42,8 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
         validate_hook_options(options)
         if name is not None:
             validate_service(name)
-        else:
-            _reject_server_options(options.keys())
+        elif unused := sorted(options.keys() - {"registry"}):  # They have no effect without a name.
+            raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
 
     set_options = {key: value for key, value in options.items() if value is not None}
     install_patches(name, set_options)
@@ -52,13 +51,6 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
     if name is not None:
         stop_signal.prepare()  # The server may run on another thread.
         install_on_import("multiprocessing.process", "_instrument.spawned_workers", _name)
-
-
-def _reject_server_options(keys: KeysView[str]) -> None:
-    """Raise ``TypeError`` for any option that has no effect without a service name."""
-    unused = sorted(keys - {"registry"})
-    if unused:
-        raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
 
 
 def call_by_name_in_tests(*, is_on: bool) -> None:

@@ -32,7 +32,7 @@ lazy from waypost._client.lifecycle.workers import SoleWorker
 
 # Holds the current announcement of the server's addresses to `waypost run`.
 _announcement: Final = ExitStack()
-# The version of each service in `automatic` when the application was last loaded.
+# The version of each service in `automatic` when the application was last loaded, for a reload.
 _loaded_versions: Final[dict[str, str]] = {}
 
 
@@ -68,22 +68,11 @@ def _arbiter_setup(original: Any, _: Any, args: Any, kwargs: Any) -> None:
     _announce(app.cfg.address)
     original(*args, **kwargs)
 
-    if keeps_application:
-        _restore_versions()
-    _record_versions()
-
-
-def _record_versions() -> None:
-    """Remember the version of each service, for the next reload."""
     for name, options in automatic.items():
-        _loaded_versions[name] = options.get("version") or os.environ.get(VERSION_VARIABLE, "")
-
-
-def _restore_versions() -> None:
-    """Undo a reload's changes to the versions, because the application's code is still the same."""
-    for name, options in automatic.items():
-        if name in _loaded_versions:
+        if keeps_application and name in _loaded_versions:
+            # Undo the reload's change to the version, because the code is still the same.
             options["version"] = _loaded_versions[name]
+        _loaded_versions[name] = options.get("version") or os.environ.get(VERSION_VARIABLE, "")
 
 
 def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:
