@@ -5,19 +5,20 @@ Each node selects its own problems for the reader, because one message can name 
 
 from collections import defaultdict
 from collections.abc import Iterable
+from functools import partial
 from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
 from waypost._base.protocol.access.identities import Grants, Identity
-from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.applications import environment_of
 from waypost._base.protocol.problems import NodeProblem
-from waypost._server.catalog.access.grants import may_inspect, may_request, may_view
+from waypost._server.catalog.access.grants import may_view
 from waypost._server.features.diagnostics.placements import namespaces_of
 from waypost._server.features.diagnostics.visibility import is_in_namespace
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.status import visible_problems
 from waypost._server.runtime.problems import affected_by, by_severity, listed
 
 # The subject of these kinds begins with an application's name, or is "machine NAME".
@@ -49,11 +50,6 @@ class Reader(msgspec.Struct, frozen=True):
 
         The problems of the registry, of machines and of logins concern every namespace.
         """
-        identity = Identity("", self.grants, generation=0)
-
-        def shows(name: str) -> bool:
-            is_chosen = is_in_namespace(self.namespace, name)
-            return is_chosen and may_request(identity, wire.RESOLVE, name)
 
         def is_chosen(problem: NodeProblem) -> bool:
             if problem.kind not in _OF_APPLICATIONS or problem.subject.startswith("machine "):
@@ -63,7 +59,8 @@ class Reader(msgspec.Struct, frozen=True):
             own = namespaces_of(stored.record) if stored else {environment_of(application)}
             return not self.namespace or self.namespace.removeprefix("/") in own
 
-        problems = node.problems.current(with_private=may_inspect(identity, ""), shows=shows)
+        identity = Identity("", self.grants, generation=0)
+        problems = visible_problems(node, identity, partial(is_in_namespace, self.namespace))
         return list(filter(is_chosen, problems))
 
     def among_unselected(self, problems: list[NodeProblem]) -> list[NodeProblem]:

@@ -28,7 +28,7 @@ SERVICES_MAX: Final = 500
 def metrics_of(registry: NodeRegistry) -> list[Metric]:
     """Return the node, consensus and process metrics."""
     node = registry.node
-    status = registry.status()
+    status = registry.status(with_problems=False)
     ending_tokens = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
     catalog = node.catalog
 

@@ -187,7 +187,7 @@ class Diagnostics:
         return status
 
     async def _status_and_reports(self, namespace: str) -> tuple[wire.NodeStatus, list[NodeReport]]:
-        status = self._registry.status()
+        status = self._registry.status(with_problems=False)
         reader = Reader(effective_identity(PRINCIPAL.get()).grants, namespace)
         problems, reports = await self._reports.problems(reader)
         return msgspec.structs.replace(status, problems=problems), reports

@@ -11,7 +11,6 @@ from waypost._base.protocol.native.provider_wire import Drained, Outcomes
 from waypost._base.protocol.native.wire import Consistency, Holding, NodeStatus
 from waypost._consensus.core.contract import KIND_BATCH, NO_BALLOT, SnapshotMeta
 from waypost._consensus.storage.snapshots import backup
-from waypost._server.catalog.access.grants import may_inspect, may_request
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import (
@@ -25,7 +24,7 @@ from waypost._server.registry.cluster_version import ClusterVersion
 from waypost._server.registry.metrics import MetricCollectors
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.registrations import Leases, lease_of
-from waypost._server.registry.operations.status import status_of
+from waypost._server.registry.operations.status import status_of, visible_problems
 from waypost._server.registry.operations.writer import Done, Writer, check_write, write_for
 from waypost._server.registry.views.filtered import view_for
 from waypost._server.registry.views.interface import ReadView
@@ -249,19 +248,17 @@ class NodeRegistry:
 
     # The node itself
 
-    def status(self, principal: Principal | None = None) -> NodeStatus:
-        """Return the node's status.
-
-        Warnings about other clients are included only if the principal may inspect all services.
-        """
+    def status(
+        self, principal: Principal | None = None, *, with_problems: bool = True
+    ) -> NodeStatus:
+        """Return the node's status, as the principal may see it."""
         identity = effective_identity(principal or PRINCIPAL.get())
         return status_of(
             self.node,
             self._sites,
             self.cluster_version.builds(),
             grants=identity.grants,
-            names_clients=may_inspect(identity, ""),
-            shows=lambda name: may_request(identity, wire.RESOLVE, name),
+            problems=visible_problems(self.node, identity) if with_problems else [],
             identities=VisibleIdentities(self.node.catalog.identities, identity),
             http_port=self.port_of("http"),
             https_port=self.port_of("https"),

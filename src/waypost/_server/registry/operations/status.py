@@ -5,11 +5,18 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
-from waypost._base.protocol.access.identities import ANY_NAMESPACE, IMPLIED, Grants, grants_text
+from waypost._base.protocol.access.identities import (
+    ANY_NAMESPACE,
+    IMPLIED,
+    Grants,
+    Identity,
+    grants_text,
+)
 from waypost._base.protocol.exact_version import exact_version
-from waypost._base.protocol.native.wire import NodeStatus, SiteStatus
+from waypost._base.protocol.native.wire import RESOLVE, NodeStatus, SiteStatus
+from waypost._base.protocol.problems import NodeProblem
 from waypost._base.protocol.versions import Build
-from waypost._server.catalog.access.grants import may_see
+from waypost._server.catalog.access.grants import may_inspect, may_request, may_see
 from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.node import Node
@@ -19,28 +26,38 @@ lazy from waypost._server.registry.sites.all_sites import Sites
 lazy from waypost._server.registry.sites.site import Site
 
 
+def visible_problems(
+    node: Node, identity: Identity, is_chosen: Shows = lambda _: True
+) -> list[NodeProblem]:
+    """Return those of a node's problems that an identity may see.
+
+    Those of a service are included if ``is_chosen`` accepts it, and the identity may resolve it.
+    Private ones, which name other clients, are included only if it may inspect all services.
+    """
+    return node.problems.current(
+        with_private=may_inspect(identity, ""),
+        shows=lambda name: is_chosen(name) and may_request(identity, RESOLVE, name),
+    )
+
+
 def status_of(
     node: Node,
     sites: Sites | None,
     builds: dict[str, Build],
     *,
     grants: Grants,
-    names_clients: bool,
-    shows: Shows,
+    problems: list[NodeProblem],
     identities: VisibleIdentities,
     http_port: int,
     https_port: int,
 ) -> NodeStatus:
     """Return the status of a node.
 
-    Private problems are included only if ``names_clients`` is true. Failing calls are included for
-    the services that ``shows`` accepts. If ``grants`` are limited to a namespace, only the services
-    and instances that they show are counted.
+    If ``grants`` are limited to a namespace, only the services and instances that they show are
+    counted.
     """
-    problems = node.problems.current(with_private=names_clients, shows=shows)
     engine = node.engine.status
-    critical = [problem for problem in problems if problem.severity == "critical"]
-    unready_reason = critical[0].message if critical else ""
+    unready_reason = node.unready_reason
     services, instances = _totals(node.catalog, grants)
 
     return NodeStatus(
