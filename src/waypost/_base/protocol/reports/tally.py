@@ -134,8 +134,6 @@ class Retractions:
     same instance's next successes is therefore omitted instead, which makes the totals right again.
     """
 
-    __slots__ = ("_pending",)
-
     def __init__(self) -> None:
         self._pending: dict[_Series, _Pending] = {}
 
@@ -212,8 +210,6 @@ class FailedPages:
     If it counted only once in all, a file that is missing in every version could hide a server
     error of the new version.
     """
-
-    __slots__ = ("_seen",)
 
     def __init__(self) -> None:
         # An ordered set of (load id, fault) pairs, the oldest first.

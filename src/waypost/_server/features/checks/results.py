@@ -22,6 +22,8 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from waypost._base.protocol.health_checks import DIALLED_KINDS, Check, CheckState
 from waypost._base.protocol.native.commands import Command, Outcome, ReportCheck, encode_part
 from waypost._client.probes.probe_result import ProbeResult
@@ -45,33 +47,25 @@ log = logging.getLogger("waypost.health_checks")
 RETRY_S: Final = 1.0
 
 
-class _WriteListener:
+class _WriteListener(msgspec.Struct, eq=False):
     """Waits for a check's status update to finish, and then allows the check's next update."""
 
-    __slots__ = ("_entry", "_probe_in", "_release")
-
-    def __init__(
-        self,
-        entry: RosterEntry,
-        probe_in: Callable[[RosterEntry, float], None],
-        release: Callable[[], None],
-    ) -> None:
-        self._release = release
-        self._entry = entry
-        self._probe_in = probe_in
+    entry: RosterEntry
+    probe_in: Callable[[RosterEntry, float], None]
+    release: Callable[[], None]
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:  # noqa: ARG002
-        self._release()
-        self._entry.is_proposing = False
-        self._entry.streak = 0
+        self.release()
+        self.entry.is_proposing = False
+        self.entry.streak = 0
         # The target of an alias check may have changed again during the write.
-        if self._entry.alias_service and self._entry.is_late:
-            self._probe_in(self._entry, 0)
+        if self.entry.alias_service and self.entry.is_late:
+            self.probe_in(self.entry, 0)
 
     def failed(self, request_id: int, error: WaypostError) -> None:  # noqa: ARG002
-        self._release()
-        self._entry.is_proposing = False
-        log.debug("The update for check %s was not committed: %s", self._entry.key, error)
+        self.release()
+        self.entry.is_proposing = False
+        log.debug("The update for check %s was not committed: %s", self.entry.key, error)
 
 
 class Results:

@@ -16,75 +16,50 @@ from waypost.model import InstanceKey, ServiceName
 _Subject = InstanceKey | NodeName  # An instance or a node that has checks.
 
 
-class RosterEntry:
+class RosterEntry(msgspec.Struct, eq=False):
     """A health check and its scheduling state on this node."""
 
-    __slots__ = (
-        "account",
-        "alias_service",
-        "began_s",
-        "confirmation_timer",
-        "due_s",
-        "grace_ends_s",
-        "is_late",
-        "is_mine",
-        "is_proposing",
-        "is_slow",
-        "is_waiting",
-        "key",
-        "probes",
-        "probing_member",
-        "reap_from_s",
-        "reap_timer",
-        "renewed_s",
-        "seed",
-        "state",
-        "streak",
-        "timer",
-    )
+    key: CheckKey
+    state: CheckState
+    seed: int  # The hash that determines which member runs the check.
+    is_mine: bool = False  # Whether this node runs the check.
+    # The timer of the next probe, or of the expiry of a TTL check.
+    timer: asyncio.TimerHandle | None = None
 
-    def __init__(self, key: CheckKey, state: CheckState) -> None:
-        self.key = key
-        self.state = state
-        self.seed = seed_of(*key)  # The hash that determines which member runs the check.
-        self.is_mine = False  # Whether this node runs the check.
-        # The timer of the next probe, or of the expiry of a TTL check.
-        self.timer: asyncio.TimerHandle | None = None
+    # Probes. All times in this class are on the event loop's clock.
 
-        # Probes. All times in this class are on the event loop's clock.
+    # The running probes. A confirmation probe starts if the first one is slow.
+    probes: set[asyncio.Task[None]] = set()
+    # Starts that confirmation probe.
+    confirmation_timer: asyncio.TimerHandle | None = None
+    began_s: float = 0.0  # When the first running probe started.
+    probing_member: NodeName = ""  # The member that runs the next probe (see `prober`).
+    # The identity that owned the check when its latest probe was due, if any did.
+    account: str = ""
+    is_waiting: bool = False  # Whether the check is queued because too many probes are running.
+    # Whether a probe became due while the previous one was pending, and must follow it.
+    is_late: bool = False
 
-        # The running probes. A confirmation probe starts if the first one is slow.
-        self.probes: set[asyncio.Task[None]] = set()
-        # Starts that confirmation probe.
-        self.confirmation_timer: asyncio.TimerHandle | None = None
-        self.began_s = 0.0  # When the first running probe started.
-        self.probing_member: NodeName = ""  # The member that runs the next probe (see `prober`).
-        # The identity that owned the check when its latest probe was due, if any did.
-        self.account = ""
-        self.is_waiting = False  # Whether the check is queued because too many probes are running.
-        # Whether a probe became due while the previous one was pending, and must follow it.
-        self.is_late = False
+    # Results
+    is_slow: bool = False  # Whether the latest probe timed out.
+    # The consecutive results that differ from the status. Worse results count negatively.
+    streak: int = 0
+    # The time until which failures of a new target are ignored, or 0 once that is over.
+    grace_ends_s: float = 0.0
+    is_proposing: bool = False  # Whether a write for this check is waiting to be committed.
 
-        # Results
-        self.is_slow = False  # Whether the latest probe timed out.
-        # The consecutive results that differ from the status. Worse results count negatively.
-        self.streak = 0
-        # The time until which failures of a new target are ignored, or 0 once that is over.
-        self.grace_ends_s = 0.0
-        self.is_proposing = False  # Whether a write for this check is waiting to be committed.
+    # Alias checks
 
-        # Alias checks
+    # The target service if this is an alias check that runs on this node, otherwise empty.
+    alias_service: ServiceName = ""
 
-        # The target service if this is an alias check that runs on this node, otherwise empty.
-        self.alias_service: ServiceName = ""
+    # TTL checks
+    renewed_s: float = 0.0  # The time of the latest renewal.
+    due_s: float = 0.0  # When the check is next examined for expiry.
 
-        # TTL checks
-        self.renewed_s = 0.0  # The time of the latest renewal.
-        self.due_s = 0.0  # When the check is next examined for expiry.
-
-        # Deregistration of an instance that stays critical (see ``deadlines``)
-        self.reap_from_s = 0.0  # Before this time, `deregister_after_ms` has no effect.
-        self.reap_timer: asyncio.TimerHandle | None = None
+    # Deregistration of an instance that stays critical (see ``deadlines``)
+    reap_from_s: float = 0.0  # Before this time, `deregister_after_ms` has no effect.
+    reap_timer: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:
         for probe in self.probes:
@@ -135,7 +110,8 @@ class Roster:
         for check_id, state in current.items():
             entry = known.get(check_id)
             if entry is None:
-                entry = RosterEntry(_check_key(subject, check_id), state)
+                key = _check_key(subject, check_id)
+                entry = RosterEntry(key, state, seed_of(*key))
                 known[check_id] = entry
                 self.entries[entry.key] = entry
                 changes.redefined.append(entry)

@@ -15,6 +15,8 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import isnan, nan
 from typing import Final, NamedTuple
 
+import msgspec
+
 from waypost._base.protocol.native.diagnostics import TrafficSeries
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
 from waypost._server.features.traffic.sums import (
@@ -129,23 +131,19 @@ class Reporter(NamedTuple):
     machine: str = ""  # The address from which the client has connected, or "" if it is unknown.
 
 
-class ServiceSlot:
-    __slots__ = ("began_s", "called", "called_by_instance", "consumers", "is_partial",
-                 "own_served", "served", "served_by_instance")  # fmt: skip
-
-    def __init__(self, began_s: float) -> None:
-        self.began_s = began_s  # The earliest time in the slot that a report covers.
-        self.called: dict[str, Sums] = {}  # The consumers' sums by version.
-        self.served: dict[str, Sums] = {}  # The providers' sums by version.
-        # The providers' sums by instance and version.
-        self.served_by_instance: dict[tuple[InstanceId, str], Sums] = {}
-        # The number of each version's attempts in `served` from this node's own clients.
-        self.own_served: dict[str, float] = {}
-        # The consumers' sums by instance and version, of the reports that begin in this slot. The
-        # id is "" for instances that are not registered.
-        self.called_by_instance: dict[tuple[InstanceId, str], Sums] = {}
-        self.consumers: dict[tuple[str, str], Sums] = {}  # By consumer and identity.
-        self.is_partial = False  # Whether some attempts are missing from the sums.
+class ServiceSlot(msgspec.Struct, eq=False):
+    began_s: float  # The earliest time in the slot that a report covers.
+    called: dict[str, Sums] = {}  # The consumers' sums by version.
+    served: dict[str, Sums] = {}  # The providers' sums by version.
+    # The providers' sums by instance and version.
+    served_by_instance: dict[tuple[InstanceId, str], Sums] = {}
+    # The number of each version's attempts in `served` from this node's own clients.
+    own_served: dict[str, float] = {}
+    # The consumers' sums by instance and version, of the reports that begin in this slot. The
+    # id is "" for instances that are not registered.
+    called_by_instance: dict[tuple[InstanceId, str], Sums] = {}
+    consumers: dict[tuple[str, str], Sums] = {}  # By consumer and identity.
+    is_partial: bool = False  # Whether some attempts are missing from the sums.
 
 
 class Window(NamedTuple):

@@ -67,23 +67,19 @@ class Outline(NamedTuple):
     has_providers: bool  # Whether any provider has reported.
 
 
-class StoredService:
+class StoredService(msgspec.Struct, eq=False):
     """The series and the latest slots of one service."""
 
-    __slots__ = ("last_called", "last_expired_called", "outline", "outline_end", "recent",
-                 "summary", "summary_end", "total", "versions")  # fmt: skip
-
-    def __init__(self, account: str, slot_number: int) -> None:
-        self.total = Series(account, slot_number)
-        self.versions: dict[str, Series] = {}
-        self.recent: dict[int, ServiceSlot] = {}  # The closed slots of the window, by number.
-        # The latest slot for which a consumer has reported. At first, it is long past.
-        self.last_called = -SLOTS
-        self.last_expired_called = -SLOTS  # The latest such slot that has left the window.
-        self.summary: TrafficSummary | None = None
-        self.summary_end = 0  # The value of `TrafficStore.end` for which `summary` was computed.
-        self.outline: Outline | None = None
-        self.outline_end = 0  # The same for `outline`.
+    total: Series
+    versions: dict[str, Series] = {}
+    recent: dict[int, ServiceSlot] = {}  # The closed slots of the window, by number.
+    # The latest slot for which a consumer has reported. At first, it is long past.
+    last_called: int = -SLOTS
+    last_expired_called: int = -SLOTS  # The latest such slot that has left the window.
+    summary: TrafficSummary | None = None
+    summary_end: int = 0  # The value of `TrafficStore.end` for which `summary` was computed.
+    outline: Outline | None = None
+    outline_end: int = 0  # The same for `outline`.
 
 
 class _Overlap(NamedTuple):
@@ -237,7 +233,7 @@ class TrafficStore:
         if service is None:
             if not self._take_series(identity):
                 return None
-            service = self.services[name] = StoredService(identity, slot_number)
+            service = self.services[name] = StoredService(Series(identity, slot_number))
         service.total.last = max(service.total.last, slot_number)
         return service
 
@@ -249,7 +245,8 @@ class TrafficStore:
         if version not in versions:
             if len(versions) >= VERSIONS_MAX:
                 oldest = min(versions, key=lambda name: versions[name].last)
-                if not self._is_idle(versions[oldest]):
+                is_idle = versions[oldest].last < self.end - WINDOW_SLOTS
+                if not is_idle:
                     return None
                 account = versions.pop(oldest).account  # The new series takes over its quota.
             elif not self._take_series(account):
@@ -259,9 +256,6 @@ class TrafficStore:
         series = versions[version]
         series.last = max(series.last, slot_number)
         return series
-
-    def _is_idle(self, series: Series) -> bool:
-        return series.last < self.end - WINDOW_SLOTS
 
     def _take_series(self, identity: str) -> bool:
         has_room = self._series_quota.take(identity)

@@ -26,6 +26,8 @@ from collections.abc import Iterable, Mapping
 from math import ceil, log2
 from typing import Final, NamedTuple
 
+import msgspec
+
 from waypost._base.protocol.reports.attempt_keys import OVERDUE_BUCKET
 from waypost._base.protocol.reports.traffic import (
     BUCKETS_PER_DOUBLING,
@@ -217,16 +219,15 @@ _PERCENTILES: Final = (
 )
 
 
-class _PathCalls:
+class _PathCalls(msgspec.Struct, eq=False):
     """The calls on one path. They are pending until they have been compared."""
 
-    __slots__ = ("all_old", "pending_cold", "pending_old", "pending_warm")
+    # The calls to warm and to cold instances of the new version.
+    pending_warm: Counts = msgspec.field(default_factory=Counts)
+    pending_cold: Counts = msgspec.field(default_factory=Counts)
 
-    def __init__(self) -> None:
-        self.pending_warm = Counts()  # The calls to warm instances of the new version.
-        self.pending_cold = Counts()  # The calls to its cold instances.
-        self.pending_old = Counts()
-        self.all_old = Counts()  # The old version's calls in all rounds so far.
+    pending_old: Counts = msgspec.field(default_factory=Counts)
+    all_old: Counts = msgspec.field(default_factory=Counts)  # Of all rounds so far.
 
 
 class _Baseline(NamedTuple):

@@ -225,7 +225,7 @@ def _gains_by_event(tenant: TenantEvidence, alternative: int) -> dict[int, float
     return gains
 
 
-class ColdCalls:
+class ColdCalls(msgspec.Struct, eq=False):
     """The slowdowns of one reporter's calls to cold instances.
 
     A slow version must be told apart from a cold one within about 50 calls. Counting the slow calls
@@ -234,15 +234,12 @@ class ColdCalls:
     mean latency. The test judges the geometric mean of the slowdowns, so it uses logarithms.
     """
 
-    __slots__ = ("calls", "log_squares", "log_sum", "old_calls", "slow_intervals")
-
-    def __init__(self) -> None:
-        self.calls = 0
-        self.old_calls = 0  # The calls to the old version from which the reference was computed.
-        self.log_sum = 0.0  # The sum of the logarithms of the slowdowns.
-        self.log_squares = 0.0  # The sum of the squares of those logarithms, for the variance.
-        # The latest report intervals in which the calls were slower than a cold start explains.
-        self.slow_intervals = set[int]()
+    calls: int = 0
+    old_calls: int = 0  # The calls to the old version from which the reference was computed.
+    log_sum: float = 0.0  # The sum of the logarithms of the slowdowns.
+    log_squares: float = 0.0  # The sum of the squares of those logarithms, for the variance.
+    # The latest report intervals in which the calls were slower than a cold start explains.
+    slow_intervals: set[int] = set()
 
     def add(
         self, latency: Mapping[int, int], reference_bucket: float, old_calls: int, interval: int
