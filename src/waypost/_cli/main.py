@@ -1,6 +1,7 @@
 """The entry point, which imports a subcommand on demand and maps errors to exit codes.
 
-``--version``, ``--help`` and shell completion import no subcommand, which keeps them fast.
+``--version``, ``--help`` and the completion of a command's name import no subcommand, which keeps
+them fast.
 """
 
 import contextlib
@@ -10,7 +11,7 @@ import io
 import os
 import pkgutil
 import sys
-from functools import cache, partial
+from functools import cache
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +28,6 @@ from waypost._cli.unknown_variables import warn_of_misspelled_variables
 from waypost._client.settings.extras import require_server, server_problem
 from waypost.errors import WaypostError, did_you_mean, redacted
 lazy from waypost._cli.option_rules import enforce_rules
-lazy from waypost._cli.outlines import command_to_complete
 
 # The commands with which a newcomer starts, by the part of Waypost. --help describes them. The
 # modules are relative to this package. The summaries are kept here, so that the help and shell
@@ -200,11 +200,10 @@ class _LazyCommands(click.Group):
 
         if declared.needs_server and server_problem():
             command = _unavailable_command(cmd_name)
-        elif ctx.resilient_parsing:  # The shell asks for completions.
-            command = command_to_complete(cmd_name, partial(pkgutil.resolve_name, declared.target))
         else:
             command = pkgutil.resolve_name(declared.target)
-            enforce_rules(command, cmd_name)
+            if not ctx.resilient_parsing:  # Otherwise, the shell only asks for completions.
+                enforce_rules(command, cmd_name)
 
         command.short_help = _summary(declared)
         return command
@@ -282,7 +281,8 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
         # Importing a subcommand creates many objects and no garbage, so collections would only
         # delay it. _resume_gc() enables them again.
         gc.disable()
-        if not _QUERIES.isdisjoint(sys.argv[1:2]):
+        is_completion = bool(os.environ.get("_WAYPOST_COMPLETE"))  # It needs only the options.
+        if is_completion or not _QUERIES.isdisjoint(sys.argv[1:2]):
             sys.set_lazy_imports("all")
     code = run(command, name)
 
