@@ -12,6 +12,8 @@ import sys
 import threading
 import time
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from itertools import cycle
 from pathlib import Path
 from typing import Final
@@ -35,8 +37,10 @@ from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
 from waypost._cli.up import plan
 from waypost._cli.up.foreground import Foreground
+from waypost._cli.up.forks import fork_standby
 from waypost._cli.up.plan import DEVELOPER, Selection
-from waypost._cli.up.replicas import Replica, say
+from waypost._cli.up.program_output import ProgramOutput
+from waypost._cli.up.replicas import Replica
 from waypost._cli.up.workspace import Workspace
 from waypost._client.settings import variables
 from waypost.errors import Invalid
@@ -148,15 +152,18 @@ def up(
         make_private(sys.stderr)
 
     with Workspace() as workspace:
-        # Creating a replica forks this process. Do that first, so that no replica inherits the
-        # registry's modules, thread and keys, or the log format.
         replicas = [
             Replica(service, program, number + 1, workspace)
             for service, program in programs.items()
             for number in range(program.replicas)
         ]
+
+        # Fork first, so that no replica inherits the registry's modules, thread and keys, or the
+        # log format.
+        for replica in replicas:
+            replica.standby = fork_standby(replica.name)
         if foreground is not None:
-            foreground.fork()
+            foreground.standby = fork_standby(command[0], keeps_terminal=True)
 
         # Hide the node's warnings, which would report each service as down until it has started.
         logging.basicConfig(level=logging.ERROR, format="registry | %(message)s")
@@ -183,7 +190,7 @@ class _Application:
 
     Attributes:
         _announced: The left-out programs whose commands have been printed.
-        _prefix: The label of this command's own lines among the output of the replicas.
+        _labels: The colored names with which the lines of the replicas begin.
         _ports: A free port for each replica, which it gets unless its program has a fixed one.
         _signals: The stop signals that have arrived. The handler only records them. The first one
             begins an orderly stop, and a further one kills the processes.
@@ -210,9 +217,11 @@ class _Application:
         width = max(map(len, names))
         services = dict.fromkeys(replica.service for replica in replicas)
         colors = dict(zip(services, cycle(_COLORS)))
-        for replica in self._replicas:
-            replica.prefix = click.style(replica.name.ljust(width), colors[replica.service])
-        self._prefix = click.style("waypost".ljust(width), bold=True)
+        self._labels = {
+            replica: click.style(replica.name.ljust(width), colors[replica.service])
+            for replica in replicas
+        }
+        self._own_label = click.style("waypost".ljust(width), bold=True)
 
         self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
         self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
@@ -237,7 +246,7 @@ class _Application:
         if failed is not None:
             warn(f"The application cannot start, because {failed.name} {failed.ending}.")
             for line in excerpt_of(list(failed.last_lines)):
-                say(failed.prefix, line)
+                _print_line(self._labels[failed], line)
         return code
 
     def _start(self, *, awaits_all_jobs: bool) -> Replica | None:
@@ -308,11 +317,19 @@ class _Application:
         env = self._env | {"WAYPOST": self._login_of(replica.program)}
         if replica.program.kind == "service":
             env["PORT"] = str(self._port_of(replica))
-        say(self._prefix, f"Starting {replica.name}.")
-        replica.start(self._file, env)
+        self._say(f"Starting {replica.name}.")
+        indent = len(click.unstyle(f"{self._labels[replica]} | "))
+        replica.start(self._file, env, ProgramOutput(partial(self._show_output, replica), indent))
 
         # If nothing waits for a job's result, the job must not delay the application's start.
         replica.is_ready = replica.program.kind == "job" and not is_awaited
+
+    def _show_output(self, replica: Replica, line: str) -> None:
+        replica.last_lines.append(line)
+        _print_line(self._labels[replica], line)
+
+    def _say(self, text: str) -> None:
+        _print_line(self._own_label, text)
 
     def _port_of(self, replica: Replica) -> int:
         return int(replica.program.options.get("port") or self._ports[replica])
@@ -323,7 +340,7 @@ class _Application:
             if not self._prerequisites[name] & unready:
                 self._announced.add(name)
                 text = f"{name} is left out. Run it in a second terminal:"
-                say(self._prefix, f"{text}\n\n    {self._command_of(name)}\n")
+                self._say(f"{text}\n\n    {self._command_of(name)}\n")
 
     def _command_of(self, name: str) -> str:
         """Return the shell command that runs a left-out program."""
@@ -346,7 +363,7 @@ class _Application:
 
     def _report_end(self, replica: Replica) -> None:
         replica.wait_for_output(_IDLE_POLL_S)
-        say(self._prefix, f"{replica.name} {replica.ending}.")
+        self._say(f"{replica.name} {replica.ending}.")
 
     def _update_readiness(self, replica: Replica) -> None:
         """Mark a running worker or service as ready, or note what keeps a service from that."""
@@ -388,8 +405,8 @@ class _Application:
     def _run_command(self, foreground: Foreground) -> int:
         """Run the command after ``--`` to its end, and return its exit code."""
         if names := ", ".join(foreground.withheld):
-            say(self._prefix, f"The command does not get {names}, for lack of a single value.")
-        say(self._prefix, f"The application is ready. Running {shlex.join(foreground.command)}")
+            self._say(f"The command does not get {names}, for lack of a single value.")
+        self._say(f"The application is ready. Running {shlex.join(foreground.command)}")
         foreground.start(self._registry.login_of(DEVELOPER), self._workspace)
 
         has_passed_on = False
@@ -401,10 +418,10 @@ class _Application:
                 has_passed_on = True
                 foreground.pass_on(self._signals[0])
 
-        say(self._prefix, f"The command exited with code {code}.")
+        self._say(f"The command exited with code {code}.")
         for replica in self._replicas:
             if replica.has_crashed:
-                say(self._prefix, f"While it ran, {replica.name} {replica.ending}.")
+                self._say(f"While it ran, {replica.name} {replica.ending}.")
         return code
 
     def _watch(self) -> None:
@@ -458,7 +475,7 @@ class _Application:
         signals_before = min(len(self._signals), 1)
         self._reminded_s = time.monotonic()
         if self._is_any_running():
-            say(self._prefix, "Stopping the programs, callers first.")
+            self._say("Stopping the programs, callers first.")
 
         while running := [replica for replica in self._replicas if replica.is_running]:
             called = set[str]()
@@ -473,10 +490,10 @@ class _Application:
                 elif replica.is_overdue:
                     problem = f"it has not stopped within its drain of {replica.program.drain_s:g}s"
                     fix = "Raise drain in its table, or set the stop_signal that it obeys."
-                    say(self._prefix, f"Killing {replica.name}, because {problem}. {fix}")
+                    self._say(f"Killing {replica.name}, because {problem}. {fix}")
                     replica.kill()
                 elif replica.service not in called:
-                    replica.stop()
+                    self._stop_replica(replica)
             stopping = (
                 replica for replica in running if replica.is_stopping and replica.is_running
             )
@@ -486,6 +503,14 @@ class _Application:
         for replica in self._replicas:
             replica.close()
             replica.wait_for_output(END_S_MAX + 1)
+
+    def _stop_replica(self, replica: Replica) -> None:
+        try:
+            replica.stop()
+        except OSError:
+            text = "Killing the program, because it cannot be asked to stop."
+            _print_line(self._labels[replica], text)
+            replica.kill()
 
     def _remind(self, text: str, replicas: Iterable[Replica], left_out: Iterable[str] = ()) -> None:
         """Print ``text`` with the names in place of "{}", at most once in ``_REMINDER_S``."""
@@ -497,7 +522,13 @@ class _Application:
             ]
             names += (f"{name} (run it in a second terminal)" for name in sorted(left_out))
             if names:
-                say(self._prefix, text.format(", ".join(names)))
+                self._say(text.format(", ".join(names)))
+
+
+def _print_line(label: str, text: str) -> None:
+    """Print one line on stderr, in one piece. A closed terminal is not an error."""
+    with suppress(OSError, ValueError):
+        click.echo(f"{label} | {text}", err=True)
 
 
 def _end_prevents_start(replica: Replica, *, is_awaited: bool) -> bool:

@@ -28,7 +28,7 @@ from waypost._apps.file.programs import FileProgram, program_of
 from waypost._apps.file.tables import JobTable
 from waypost._base.os.executables import fault_of
 from waypost._cli.up.plan import DEVELOPER
-from waypost._cli.up.standby import Standby, fork_standby
+from waypost._cli.up.standby import Standby
 from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid
 
@@ -50,6 +50,7 @@ class Foreground:
     Attributes:
         withheld: The names of the programs' variables that the command does not get, because their
             definitions conflict or refer to a variable that is not set.
+        standby: A process that was forked in advance. Without one, ``start`` needs an interpreter.
     """
 
     def __init__(self, command: Sequence[str], programs: Collection[FileProgram]) -> None:
@@ -66,11 +67,7 @@ class Foreground:
         unambiguous = _without_conflicts(all_groups)
         self._groups = _without_unusable(unambiguous, command, self._file)
         self.withheld = sorted(_names_in(all_groups) - _names_in(self._groups))
-        self._standby: Standby | None = None
-
-    def fork(self) -> None:
-        """Fork the process in advance, as a replica does. Call this method before any thread."""
-        self._standby = fork_standby(self.command[0], keeps_terminal=True)
+        self.standby: Standby | None = None
 
     def start(self, login: str, workspace: Workspace) -> None:
         """Write the job's file, and start ``waypost run`` with ``login`` as its ``$WAYPOST``."""
@@ -89,9 +86,9 @@ class Foreground:
         env["WAYPOST"] = login
         arguments = "run", "--file", str(file), DEVELOPER
         self._process: subprocess.Popen[bytes] | Standby
-        if self._standby is not None:
-            self._standby.run(arguments, env, (0, 1, 2))
-            self._process = self._standby
+        if self.standby is not None:
+            self.standby.run(arguments, env, (0, 1, 2))
+            self._process = self.standby
         else:
             line = [sys.executable, "-P", "-m", "waypost", *arguments]
             self._process = subprocess.Popen(line, env=env)

@@ -6,40 +6,29 @@ import subprocess
 import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from math import inf
 from pathlib import Path
 from time import monotonic
 from typing import Final
 
-import click
-
 from waypost._apps.file.excerpts import SEARCHED_LINES
 from waypost._apps.file.local_programs import LocalProgram
 from waypost._base.os import signals
 from waypost._cli.up.program_output import ProgramOutput
-from waypost._cli.up.standby import Standby, fork_standby
+from waypost._cli.up.standby import Standby
 from waypost._cli.up.workspace import Workspace
 
 # On a terminal, a program such as git would start a pager, which waits for a key forever.
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
 
 
-def say(prefix: str, text: str) -> None:
-    """Print one line on stderr, in one piece. A closed terminal is not an error."""
-    with suppress(OSError, ValueError):
-        click.echo(f"{prefix} | {text}", err=True)
-
-
 class Replica:
     """One process of a program, which runs once ``start`` has been called.
-
-    Create all replicas before any thread. The constructor can then fork a ``Standby``, a waiting
-    process that already has the imported modules. Otherwise, ``start`` needs a new interpreter.
 
     Attributes:
         address: The program's address, once it is ready.
         obstacle: The reason why the replica is not ready, if one is known.
+        standby: A process that was forked in advance. Without one, ``start`` needs an interpreter.
         status: The exit code or the negated signal, once ``poll`` has seen the process end.
     """
 
@@ -52,7 +41,6 @@ class Replica:
         name = service.replace("/", ".")
         self.name = name if program.replicas == 1 else f"{name}-{number}"
         self.instance_id: str = program.options.get("id", self.name)
-        self.prefix = self.name
         self.address = ""
         self.obstacle = ""
         self.is_ready = self.is_stopping = False
@@ -62,7 +50,7 @@ class Replica:
         self._process: subprocess.Popen[bytes] | Standby | None = None
         self._output: ProgramOutput | None = None
         self._input: int | None = None
-        self._standby = fork_standby(self.name)
+        self.standby: Standby | None = None
 
     @property
     def is_running(self) -> bool:
@@ -107,7 +95,7 @@ class Replica:
             return ending
         return f"exited with code {self.status}" if self.status else "has finished"
 
-    def start(self, file: Path, env: Mapping[str, str]) -> None:
+    def start(self, file: Path, env: Mapping[str, str], output: ProgramOutput) -> None:
         options = ["--id", self.instance_id] if self.program.kind == "service" else []
         if "mtls_port" in self.program.options:
             options += "--mtls-port", "0"  # Only other machines need a fixed one.
@@ -118,7 +106,7 @@ class Replica:
         else:  # Watchers such as 'tailwindcss --watch' exit at the end of their input.
             stdin, self._input = os.pipe()
 
-        output = self._output = ProgramOutput(self._print, len(click.unstyle(f"{self.prefix} | ")))
+        self._output = output
         try:
             env = {**env, **_NO_PAGER} if output.is_terminal else env
             self._process = self._spawn(arguments, env, stdin, output.descriptor)
@@ -142,16 +130,16 @@ class Replica:
         return True
 
     def stop(self) -> None:
-        """Let ``waypost run`` drain the instance, and stop the program."""
+        """Let ``waypost run`` drain the instance, and stop the program.
+
+        Raises:
+            OSError: The signal cannot be sent. On Windows, there may be no console.
+        """
         if self._process is not None and not self.is_stopping:
             self.is_stopping = True
             self.obstacle = ""
             self._stopped_s = monotonic()
-            try:
-                self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
-            except OSError:  # On Windows, there may be no console.
-                say(self.prefix, "Killing the program, because it cannot be asked to stop.")
-                self.kill()
+            self._process.send_signal(getattr(signal, "CTRL_BREAK_EVENT", signal.SIGTERM))
 
     def kill(self) -> None:
         if self._process is not None:
@@ -168,16 +156,16 @@ class Replica:
         """Release the resources of a replica that has ended, or will never start."""
         if self._input is not None:
             os.close(self._input)
-        if self._standby is not None and self._process is None:
-            self._standby.discard()
-        self._input = self._standby = None
+        if self.standby is not None and self._process is None:
+            self.standby.discard()
+        self._input = self.standby = None
 
     def _spawn(
         self, arguments: Sequence[str], env: Mapping[str, str], stdin: int, output: int
     ) -> subprocess.Popen[bytes] | Standby:
-        if self._standby is not None:
-            self._standby.run(arguments, env, (stdin, output, output))
-            return self._standby
+        if self.standby is not None:
+            self.standby.run(arguments, env, (stdin, output, output))
+            return self.standby
 
         return subprocess.Popen(
             [sys.executable, "-P", "-m", "waypost", *arguments],
@@ -189,7 +177,3 @@ class Replica:
             start_new_session=True,
             creationflags=getattr(subprocess, "CREATE_NEW_PROCESS_GROUP", 0),
         )
-
-    def _print(self, line: str) -> None:
-        self.last_lines.append(line)
-        say(self.prefix, line)

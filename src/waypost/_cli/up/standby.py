@@ -1,18 +1,8 @@
-"""Forks the process of a replica in advance, so that all replicas share the imported modules.
+"""A forked child that waits for its arguments, variables and streams, and both ends of its channel.
 
-Most of the CPU time and the memory of a new ``waypost run`` go into its imports. ``waypost up``
-knows all replicas before its first thread starts, and restarts none, so one early fork for each is
-enough. The registry has no key yet at that time, so no child inherits one in its memory. The fork
-waits for its arguments, environment variables and streams, and then runs the command as a new
-interpreter would.
-
-A shared module must not retain the value of an environment variable, or anything else that differs
-between replicas, from the time of its import.
+The parent holds a ``Standby``, and the child calls ``wait_for_order``.
 """
 
-import atexit
-import gc
-import importlib
 import os
 import signal
 import socket
@@ -20,58 +10,12 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NoReturn
 
 import msgspec
 
 from waypost._base.os.supervision import status_of
-from waypost._cli.main import main
-
-# The modules that `waypost run` imports on demand.
-SHARED_MODULES: Final = (
-    "waypost._apps.file.environments",
-    "waypost._client.calls.balancer",
-    "waypost._cli.stderr_log",
-    "waypost._apps.supervisor.child",
-    "waypost._cli.run.command",
-    "waypost._apps.supervisor.mtls",
-    "waypost._cli.run.provider",
-    "waypost._apps.supervisor.runs",
-    "waypost._client.consumer.certificate",
-    "waypost._apps.proxy.server",
-    "cryptography.hazmat.backends.openssl.backend",
-    "ctypes",
-    "encodings.idna",
-    "glob",
-    "resource",
-    "uvloop",
-)
 
 _Order = tuple[list[bytes], dict[bytes, bytes]]  # A waiting child's arguments and variables.
-
-# Import them now, before any fork. The workspace's process, which is forked first, then shares
-# them too.
-for _module in SHARED_MODULES if sys.platform == "linux" else ():
-    with suppress(ImportError):  # A replica that needs the module reports the error.
-        importlib.import_module(_module)
-
-
-def fork_standby(name: str, *, keeps_terminal: bool = False) -> Standby | None:
-    """Fork the process for a replica or the foreground, or return None if that is unsafe."""
-    if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
-        return None
-    try:
-        if len(list(Path("/proc/self/task").iterdir())) > 1:  # Another thread may hold a lock.
-            return None
-    except OSError:
-        return None
-
-    gc.freeze()  # A collection would copy the shared pages.
-    ours, theirs = socket.socketpair()
-    with theirs:
-        if (pid := os.fork()) == 0:
-            _wait_and_run(theirs, name, keeps_terminal=keeps_terminal)
-    return Standby(pid, ours)
 
 
 class Standby:
@@ -116,42 +60,26 @@ class Standby:
         self.send_signal(signal.SIGKILL)
 
 
-def _wait_and_run(channel: socket.socket, name: str, *, keeps_terminal: bool) -> NoReturn:
-    """In the forked child, wait for ``Standby.run``, run the command, and exit with its code."""
+def wait_for_order(channel: socket.socket, name: str) -> bool:
+    """In the child, adopt what ``Standby.run`` sends. Return False if the parent has ended."""
     assert sys.platform == "linux"
-    code = 1
-    try:
-        if not keeps_terminal:
-            os.setsid()  # Ctrl-C must reach only 'waypost up', which stops the callers first.
-        _detach(channel)
-        _set_title(f"waypost: {name} has not started yet")
-        _, streams, _, _ = socket.recv_fds(channel, bufsize=1, maxfds=3)
+    _detach(channel)
+    _set_title(f"waypost: {name} has not started yet")
+    _, streams, _, _ = socket.recv_fds(channel, bufsize=1, maxfds=3)
+    if not streams:
+        return False
 
-        if streams:  # Otherwise, 'waypost up' has ended.
-            signal.signal(signal.SIGINT, signal.default_int_handler)
-            for number, stream in enumerate(streams):
-                os.dup2(stream, number)
-                os.close(stream)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+        os.close(stream)
 
-            with channel, channel.makefile("rb") as file:
-                arguments, env = msgspec.msgpack.decode(file.read(), type=_Order)
-            os.environb.update(env)
-            sys.argv[1:] = map(os.fsdecode, arguments)
-            _set_title(" ".join(["waypost", *sys.argv[1:]]))
-
-            code = main()
-    except SystemExit as error:
-        if isinstance(error.code, int):
-            code = error.code
-        else:
-            code = 0 if error.code is None else 1
-    except BaseException as error:  # noqa: BLE001  (never unwind into the parent's code)
-        sys.excepthook(type(error), error, error.__traceback__)
-    finally:
-        try:
-            atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]  # They flush the logs.
-        finally:
-            os._exit(code)
+    with channel, channel.makefile("rb") as file:
+        arguments, env = msgspec.msgpack.decode(file.read(), type=_Order)
+    os.environb.update(env)
+    sys.argv[1:] = map(os.fsdecode, arguments)
+    _set_title(" ".join(["waypost", *sys.argv[1:]]))
+    return True
 
 
 def _detach(channel: socket.socket) -> None:
