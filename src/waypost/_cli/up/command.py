@@ -25,6 +25,12 @@ from waypost._apps.file.files import DEFAULT_FILE, read_configuration
 from waypost._apps.file.local_programs import outside_addresses, replaceable_variables
 from waypost._apps.file.program_checks import is_in_use
 from waypost._apps.file.programs import FileProgram
+from waypost._apps.up import plan
+from waypost._apps.up.foreground import Foreground
+from waypost._apps.up.plan import DEVELOPER, Selection
+from waypost._apps.up.program_output import ProgramOutput
+from waypost._apps.up.replicas import Replica
+from waypost._apps.up.workspace import Workspace
 from waypost._base.net.free_ports import free_ports
 from waypost._base.net.host_port import join_host_port
 from waypost._base.os import signals
@@ -35,13 +41,7 @@ from waypost._cli import exits, output
 from waypost._cli.options import json_option
 from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
-from waypost._cli.up import plan
-from waypost._cli.up.foreground import Foreground
 from waypost._cli.up.forks import fork_standby
-from waypost._cli.up.plan import DEVELOPER, Selection
-from waypost._cli.up.program_output import ProgramOutput
-from waypost._cli.up.replicas import Replica
-from waypost._cli.up.workspace import Workspace
 from waypost._client.settings import variables
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance

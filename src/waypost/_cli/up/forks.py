@@ -22,8 +22,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NoReturn
 
+from waypost._apps.up.standby import Standby, wait_for_order
 from waypost._cli.main import main
-from waypost._cli.up.standby import Standby, wait_for_order
 
 # The modules that `waypost run` imports on demand.
 SHARED_MODULES: Final = (

@@ -9,6 +9,7 @@ from typing import Final, Self
 from msgspec.structs import replace
 
 from waypost._apps.file.files import Configuration, with_file
+from waypost._apps.up.plan import DEVELOPER
 from waypost._base.os.cache_files import directory_beside
 from waypost._base.protocol.access.connection_string import connection_text
 from waypost._base.protocol.access.credentials import SECRET_BYTES
@@ -18,7 +19,6 @@ from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._cli.ui import PageServer, RegistryHttp
-from waypost._cli.up.plan import DEVELOPER
 from waypost._client.admin import request_access, request_configuration
 from waypost._server.app import ServerThread
 from waypost._server.cluster.node_config import NodeConfig

@@ -9,8 +9,8 @@ import pytest
 from waypost._apps.file.files import read_configuration, read_program
 from waypost._apps.file.local_programs import LocalProgram, on_this_machine, outside_addresses
 from waypost._apps.file.programs import FileProgram
-from waypost._cli.up.foreground import Foreground
-from waypost._cli.up.plan import Selection, select
+from waypost._apps.up.foreground import Foreground
+from waypost._apps.up.plan import Selection, select
 from waypost.errors import Invalid
 
 DATABASE = 'upstreams.DB = "${URL:-postgresql://app:$PASSWORD@db.waypost/shop}"'

@@ -26,10 +26,10 @@ from waypost._apps.file.entries import line_text
 from waypost._apps.file.local_programs import on_this_machine
 from waypost._apps.file.programs import FileProgram, program_of
 from waypost._apps.file.tables import JobTable
+from waypost._apps.up.plan import DEVELOPER
+from waypost._apps.up.standby import Standby
+from waypost._apps.up.workspace import Workspace
 from waypost._base.os.executables import fault_of
-from waypost._cli.up.plan import DEVELOPER
-from waypost._cli.up.standby import Standby
-from waypost._cli.up.workspace import Workspace
 from waypost.errors import Invalid
 
 

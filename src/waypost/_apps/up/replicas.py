@@ -13,10 +13,10 @@ from typing import Final
 
 from waypost._apps.file.excerpts import SEARCHED_LINES
 from waypost._apps.file.local_programs import LocalProgram
+from waypost._apps.up.program_output import ProgramOutput
+from waypost._apps.up.standby import Standby
+from waypost._apps.up.workspace import Workspace
 from waypost._base.os import signals
-from waypost._cli.up.program_output import ProgramOutput
-from waypost._cli.up.standby import Standby
-from waypost._cli.up.workspace import Workspace
 
 # On a terminal, a program such as git would start a pager, which waits for a key forever.
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.waiting import TIMEOUT_S
-from waypost._cli.up.program_output import ProgramOutput, plain_line
+from waypost._apps.up.program_output import ProgramOutput, plain_line
 
 LINES = {
     "  a\tb\r": "  a\tb",
