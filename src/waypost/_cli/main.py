@@ -75,7 +75,7 @@ _MORE_COMMANDS: Final = {
         "split": Command("split:split", "Split a service's traffic between its versions."),
         "rollout": Command("rollout:rollout", "Roll out a version, and roll back if it is worse."),
         "ready": Command("ready:ready", "Wait until a version is healthy and accepted."),
-        "report": Command("report.command:report", "Report the traffic in a gateway's access log."),
+        "report": Command("report:report", "Report the traffic in a gateway's access log."),
     },
     "Applications": {
         "ps": Command("ps:ps", "Show what should run on each machine, and what does."),

@@ -7,7 +7,7 @@ import pytest
 
 from tests.interop.gateways.setups import Setup
 from tests.support.waiting import poll_until
-from waypost._cli.report.access_log import LogParser
+from waypost._apps.gateway_log.access_log import LogParser
 
 pytestmark = pytest.mark.timeout(400)
 ENVOY = pytest.param("envoy", marks=pytest.mark.needs("xds"))

@@ -10,11 +10,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.waiting import poll_until
+from waypost._apps.gateway_log import access_log, line_reader
+from waypost._apps.gateway_log.access_log import LogCounts, LogParser
+from waypost._apps.gateway_log.line_reader import LineReader
 from waypost._base.protocol.reports.attempts import decode_attempt_report
 from waypost._base.protocol.reports.traffic import bucket_of
-from waypost._cli.report import access_log, line_reader
-from waypost._cli.report.access_log import LogCounts, LogParser
-from waypost._cli.report.line_reader import LineReader
 
 NOW_S = 1_800_000_000
 A, B = "127.1.0.1:80", "[::1]:80"
