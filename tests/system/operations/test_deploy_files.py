@@ -14,8 +14,8 @@ import pytest
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
+from waypost._apps.deploy.node_unit import unit_text
 from waypost._cli.serve.command import default_advertised_host, serve
-from waypost._cli.serve.install import unit_text
 
 PROGRAMS = Path(sys.executable).parent
 DEPLOY = ROOT / "deploy"

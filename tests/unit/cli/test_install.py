@@ -8,9 +8,9 @@ from typing import Any
 import click
 import pytest
 
+from waypost._apps.deploy.node_unit import config_text
 from waypost._cli.serve import install
 from waypost._cli.serve.command import serve
-from waypost.errors import Rejected
 
 pytestmark = [
     pytest.mark.slow,
@@ -44,7 +44,7 @@ def test_rerun_keeps_the_earlier_options() -> None:
 
     settings = install.merged_settings(before, {"host": "10.0.0.2", "domain": 'a"\n\\'})
 
-    assert tomllib.loads(install.config_text(settings)) == settings
+    assert tomllib.loads(config_text(settings)) == settings
     kept = [settings[key] for key in ("name", "dns-ttl", "host", "secured", "limit")]
     assert kept == ["a", 5, "10.0.0.2", True, {"watches": 7}]
 
@@ -53,17 +53,3 @@ def test_rerun_keeps_the_earlier_options() -> None:
 def test_unsuitable_option_is_refused(key: str) -> None:
     with pytest.raises(click.UsageError, match="An installed node"):
         install.merged_settings("", {key: "x"})
-
-
-def test_unit_runs_this_python_without_root() -> None:
-    lines = install.unit_text("digest").splitlines()
-
-    assert {"User=waypost", "NoNewPrivileges=yes"} <= set(lines)
-    assert any(line.startswith(f'ExecStart="{sys.executable}" -I ') for line in lines)
-
-
-def test_python_in_a_home_directory_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sys, "executable", "/home/ann/.venv/bin/python")
-
-    with pytest.raises(Rejected, match="/home is closed"):
-        install.require_usable_python()

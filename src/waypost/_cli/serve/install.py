@@ -1,19 +1,17 @@
 """``waypost serve --install``, which runs a node as a systemd service.
 
-Invariants, which make it safe to interrupt or repeat the command:
+``node_unit`` has the unit and the files. These invariants make it safe to interrupt or repeat the
+command:
 
 - The command never deletes data.
 - The unit is enabled only after the node has its cluster, or with ``--cluster``. A reboot therefore
   cannot turn a failed join into a second registry.
 - ``--join`` is never stored on disk. It reaches the node through a file in memory.
-- The unit passes a digest of the build and the configuration to the node. The running process thus
-  shows whether it needs a restart, whatever an interrupted command has written.
+- The running process, and no file, shows whether the node needs a restart.
 """
 
 import asyncio
 import contextlib
-import hashlib
-import json
 import os
 import socket
 import sys
@@ -24,14 +22,12 @@ from typing import Any, Final
 
 import click
 
-import waypost
-from waypost._apps.deploy import needrestart, reserved_ports
+from waypost._apps.deploy import needrestart, node_unit, reserved_ports
 from waypost._apps.deploy import systemd_host as host
-from waypost._apps.file.toml_parser import parse_toml
+from waypost._apps.deploy.node_unit import CONFIG_FILE, JOIN_FILE, SECRET_FILE, UNIT, UNIT_FILE
 from waypost._base.net.host_port import split_host_port
 from waypost._base.net.ip import is_loopback
 from waypost._base.net.operator_socket import USUAL_DATA_DIR, operator_connection_string
-from waypost._base.os.files import create_directory
 from waypost._base.protocol.access.connection_string import connection_text
 from waypost._base.protocol.access.identities import sha256_of
 from waypost._base.protocol.member_names import is_member_name
@@ -47,11 +43,6 @@ from waypost._server.cluster.data_directory import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
 from waypost.errors import Rejected, WaypostError
 
-UNIT: Final = "waypost.service"
-UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
-CONFIG_FILE: Final = Path("/etc/waypost/waypost.toml")
-SECRET_FILE: Final = CONFIG_FILE.with_name("cluster-secret")
-JOIN_FILE: Final = Path("/run/waypost-join")
 READY_S: Final = 60.0  # For a node to start and join. It covers three attempts to redeem an invite.
 
 # The wait for a node of a new --cluster, whose other members may start much later.
@@ -69,37 +60,6 @@ _REFUSED: Final = {
     "waypost serve --config /etc/waypost/waypost.toml --accept-data-loss' once.",
 }
 
-_UNIT_TEXT: Final = """\
-# 'waypost serve --install' replaces this file. Make changes with 'systemctl edit waypost'.
-[Unit]
-Description=Waypost service registry
-Wants=network-online.target
-After=network-online.target
-
-[Service]
-Type=notify
-User={user}
-ExecStart="{python}" -I -m waypost serve --config {config}
-Environment=INSTALLED_DIGEST={digest}
-# This file exists only while the node joins a cluster.
-EnvironmentFile=-{join}
-# A new cluster is not ready until all members have started. Later starts need no quorum.
-TimeoutStartSec=infinity
-Restart=on-failure
-RestartSec=2
-# Restarting cannot fix an invalid configuration (64) or corrupt data (65).
-RestartPreventExitStatus=64 65
-StateDirectory=waypost
-StateDirectoryMode=0700
-LimitNOFILE=65536
-NoNewPrivileges=yes
-ProtectSystem=full
-ProtectHome=yes
-
-[Install]
-WantedBy=multi-user.target
-"""
-
 
 def install(command: click.Command, arguments: dict[str, Any]) -> int:
     """Install or update the node of this machine, and wait until it is ready.
@@ -110,7 +70,7 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     """
     join = arguments.pop("join", "")
     host.require_systemd()
-    require_usable_python()
+    node_unit.require_usable_python()
 
     # Keep the current contents of the files, so that a failed start can restore them.
     old_files = {file: read_user_file(file) for file in (CONFIG_FILE, SECRET_FILE) if file.exists()}
@@ -121,19 +81,21 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     secret = read_cluster_secret(options["secret_file"]).text if options["secret_file"] else ""
 
     old_state = _cluster_state()
-    was_running = _property("MainPID") != "0"  # systemd reports 0 for a unit without a process.
+    was_running = (
+        node_unit.unit_property("MainPID") != "0"
+    )  # systemd reports 0 for a unit without a process.
     if old_state is not None and not was_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
     pending_join = _pending_join(join, old_state, is_learner=options["learner"])
 
     host.ensure_user(host.NODE_USER, "Waypost node", USUAL_DATA_DIR.parent)
-    saved_settings = _write_config_and_secret(old_config_text, settings, secret)
-    digest = _installation_digest(saved_settings)
-    host.write_file(UNIT_FILE, unit_text(digest))
+    saved_settings = node_unit.write_config_and_secret(old_config_text, settings, secret)
+    digest = node_unit.installation_digest(saved_settings)
+    host.write_file(UNIT_FILE, node_unit.unit_text(digest))
     needrestart.exclude_units()
 
     # Start or restart the node only to join, or if its build or configuration is out of date.
-    must_start = bool(pending_join) or not _runs_with(digest)
+    must_start = bool(pending_join) or not node_unit.runs_with(digest)
     try:
         if must_start:
             _restart(pending_join)
@@ -144,7 +106,7 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     finally:
         JOIN_FILE.unlink(missing_ok=True)
 
-    listeners = listeners_of([int(_property("MainPID"))])
+    listeners = listeners_of([int(node_unit.unit_property("MainPID"))])
     reserved_ports.keep("node", {listener.port for listener in listeners})
     host.run("systemctl", "enable", UNIT)
     os.sync()  # systemctl does not sync the link that starts the unit at boot.
@@ -153,16 +115,6 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
 
 
 # Checks
-
-
-def require_usable_python() -> None:
-    """Raise ``Rejected`` unless the node's user can run this Python and import Waypost."""
-    for path in host.installed_files():
-        homes = Path("/home"), Path("/root"), Path("/run/user")  # The unit has ProtectHome.
-        hidden = [home for home in homes if home in (*path.parents, *path.resolve().parents)]
-        part = hidden[0] if hidden else host.unreachable_part(path)
-        if part:
-            raise host.private_installation(path, part)
 
 
 def _has_data() -> bool:
@@ -183,7 +135,7 @@ def _pending_join(join: str, state: ClusterState | None, *, is_learner: bool) ->
 
 def merged_settings(old_config_text: str, arguments: dict[str, Any]) -> dict[str, Any]:
     """Return the settings of an earlier configuration file, updated with the given options."""
-    settings = _parsed(old_config_text) | arguments
+    settings = node_unit.parse_config(old_config_text) | arguments
     for key, problem in _REFUSED.items():
         if settings.get(key):
             raise click.UsageError(f"An installed node {problem}")
@@ -205,14 +157,6 @@ def merged_settings(old_config_text: str, arguments: dict[str, Any]) -> dict[str
     return settings | {"secured": True}
 
 
-def _parsed(text: str) -> dict[str, Any]:
-    """Parse a configuration file, and spell its keys with hyphens, like the options."""
-    try:
-        return {key.replace("_", "-"): value for key, value in parse_toml(text).items()}
-    except ValueError as error:
-        raise Rejected(f"{CONFIG_FILE}: {error}") from None
-
-
 def _validated(command: click.Command, settings: dict[str, Any], join: str) -> dict[str, Any]:
     """Parse the settings as the node will, and return its options."""
     if variables := sorted(name for name in os.environ if name.startswith("WAYPOST_SERVE_")):
@@ -220,7 +164,7 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
 
     with tempfile.TemporaryDirectory() as folder:
         file = Path(folder, CONFIG_FILE.name)
-        file.write_text(config_text(settings), "utf-8")
+        file.write_text(node_unit.config_text(settings), "utf-8")
         arguments = ["--config", str(file)]
         if join:
             arguments.append(f"--join={join}")
@@ -238,72 +182,7 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
     return options
 
 
-# Files
-
-
-def config_text(settings: dict[str, Any]) -> str:
-    lines = (f"{key} = {_toml(value)}\n" for key, value in settings.items())
-    header = "# The options of 'waypost serve'. After a change, run 'waypost serve --install'.\n"
-    return header + "".join(lines)
-
-
-def _toml(value: Any) -> str:
-    if hasattr(value, "items"):
-        return "{" + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + "}"
-    return json.dumps(value, ensure_ascii=False)
-
-
-def unit_text(digest: str) -> str:
-    """Return the unit that runs a node with this Python."""
-    python = sys.executable.replace("%", "%%")
-    return _UNIT_TEXT.format(
-        user=host.NODE_USER, python=python, config=CONFIG_FILE, digest=digest, join=JOIN_FILE
-    )
-
-
-def _write_config_and_secret(
-    old_config_text: str, settings: dict[str, Any], secret: str
-) -> dict[str, Any]:
-    """Write the configuration file and the secret, and return the settings as they were saved."""
-    if not CONFIG_FILE.parent.exists():
-        create_directory(CONFIG_FILE.parent)
-        CONFIG_FILE.parent.chmod(0o755)
-
-    # Copy the secret, because the given file may be temporary, or readable only by root.
-    if secret:
-        host.write_file(SECRET_FILE, f"{secret}\n", 0o640, host.NODE_USER)
-        settings = settings | {"secret-file": str(SECRET_FILE)}
-
-    # If no setting has changed, keep the file's text with the user's comments.
-    text = old_config_text if settings == _parsed(old_config_text) else config_text(settings)
-    host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
-    return settings
-
-
-def _installation_digest(settings: dict[str, Any]) -> str:
-    """Return a digest of the unit, the settings and Waypost's files."""
-    unit_without_digest = unit_text(digest="")
-    digest = hashlib.sha256(f"{unit_without_digest}{sorted(settings.items())}".encode())
-    # The version number is not enough, because builds between releases share it.
-    for file in sorted(Path(waypost.__file__).parent.rglob("*")):
-        if file.is_file() and file.parent.name != "__pycache__":
-            digest.update(file.read_bytes())
-    return digest.hexdigest()
-
-
 # The service
-
-
-def _property(name: str) -> str:
-    return host.run("systemctl", "show", "-P", name, UNIT).stdout.strip()
-
-
-def _runs_with(digest: str) -> bool:
-    """Return True if the node is running, and was started by a unit with this digest."""
-    with contextlib.suppress(OSError):
-        environment = Path(f"/proc/{_property('MainPID')}/environ").read_bytes()
-        return f"INSTALLED_DIGEST={digest}".encode() in environment.split(b"\0")
-    return False
 
 
 def _restart(join: str) -> None:
@@ -317,7 +196,7 @@ def _restart(join: str) -> None:
             # The unit may still be enabled for an earlier node whose data was erased. A reboot
             # before the join would then create a second registry.
             host.run("systemctl", "disable", UNIT)
-    _hand_over_restored_data()
+    node_unit.hand_over_restored_data()
 
     host.run("systemctl", "daemon-reload")
     host.run("systemctl", "reset-failed", UNIT, check=False)
@@ -331,19 +210,6 @@ def _write_join_file(join: str) -> None:
     fingerprint = invite.fingerprint if invite else ""
     value = connection_text(token, seeds, fingerprint)
     host.write_file(JOIN_FILE, f'WAYPOST_SERVE_JOIN="{value}"\n', 0o600)
-
-
-def _hand_over_restored_data() -> None:
-    """Make systemd give the data to the node's user, if root has restored it from a backup.
-
-    The data directory is inside the unit's state directory. At each start, systemd looks at the
-    owner of the state directory. If that is not the node's user, systemd changes the owner of the
-    whole tree. Giving the state directory to root triggers that.
-    """
-    state_directory = USUAL_DATA_DIR.parent
-    is_data_owned_by_root = USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0
-    if is_data_owned_by_root:
-        os.chown(state_directory, 0, 0)
 
 
 def _wait_until_ready(options: dict[str, Any], *, is_joining: bool) -> ClusterState | None:
@@ -362,7 +228,7 @@ def _wait_until_ready(options: dict[str, Any], *, is_joining: bool) -> ClusterSt
     while True:
         # The unit is in "start" until the node reports that it is ready, and then in "running". It
         # is in "failed" or "auto-restart" after the node has exited with an error.
-        step = _property("SubState")
+        step = node_unit.unit_property("SubState")
         if step in ("failed", "auto-restart"):
             raise _error_with_log("The node has failed to start.")
 
@@ -388,29 +254,17 @@ def _handle_failed_start(old_files: dict[Path, str], *, was_running: bool) -> st
     # A node that was running before should run again, but only if it has its data. Without the
     # data, it would start as a new registry.
     must_keep_running = was_running and _has_data()
-    if must_keep_running and _property("SubState") == "start":
+    if must_keep_running and node_unit.unit_property("SubState") == "start":
         # The node has not failed, and may yet become ready. Another restart would only delay that.
         return "It is still starting, so watch 'journalctl -fu waypost'."
 
     host.run("systemctl", "stop", UNIT)
-    _restore_files(old_files)
+    node_unit.restore_files(old_files)
 
     if not must_keep_running:
         return "The node is stopped, and the options were not saved."
     _restart(join="")
     return "The node is restarting with its earlier options. Check 'waypost status'."
-
-
-def _restore_files(old_files: dict[Path, str]) -> None:
-    """Restore the configuration file and the secret, and write the unit that matches them."""
-    for file in CONFIG_FILE, SECRET_FILE:
-        if file in old_files:
-            host.write_file(file, old_files[file], 0o640, host.NODE_USER)
-        else:
-            file.unlink(missing_ok=True)
-
-    old_settings = _parsed(old_files.get(CONFIG_FILE, ""))
-    host.write_file(UNIT_FILE, unit_text(_installation_digest(old_settings)))
 
 
 def _cluster_state() -> ClusterState | None:
