@@ -35,15 +35,12 @@ from waypost.errors import (
 
 # The protobuf field numbers in ``Payload``.
 _METADATA = 2
-
 _BODY = 3
 # The field numbers in ``Metadata``.
 _TYPE = 3
-
 _HEADERS = 7
 # The field numbers in a map entry. The body is an ``Any``, whose value also has the number 2.
 _KEY = 1
-
 _VALUE = 2
 
 _METADATA_BYTES_MAX: Final = 8_192  # Valid metadata only has a type name and a few headers.

@@ -37,7 +37,6 @@ _FIELD_BYTES: Final = 32  # The overhead in the size of a header (RFC 9113, sect
 
 # A frame's header has a length of three bytes, a type, the flags, and a stream id of four bytes.
 _FRAME_HEADER_BYTES: Final = 9
-
 _LENGTH_BYTES: Final = 3
 _TYPE_AT: Final = 3
 _FLAGS_AT: Final = 4
