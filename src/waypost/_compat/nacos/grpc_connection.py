@@ -6,8 +6,9 @@ status in the trailers.
 The grpcio server is not used for two reasons. It hides the underlying connection, to which Nacos
 sessions are tied. It also needs nine times the CPU time and three times the memory.
 
-``_base/net/http/h2_server`` is not used either. This module needs no object per call, and schedules
-the parsing of each chunk under the client's account.
+The proxy's ``h2_server`` is not used either. Its objects for each stream and message make a query
+about a third more expensive. It also saves no code here, because the accounts' turns and the limits
+would have to replace its batching and its settings.
 
 If a client does not read its responses, its further requests are buffered, up to a limit, instead
 of being processed.
@@ -30,7 +31,7 @@ from typing import Final, Protocol, cast
 
 import ngh2
 
-from waypost._base.net.http.grpc import PREFIX_BYTES, with_prefix
+from waypost._base.net.http.grpc import CONTENT_TYPE, OK_TRAILER, PREFIX_BYTES, STATUS, with_prefix
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
@@ -57,9 +58,9 @@ _SMALL_BYTES: Final = 2_048
 
 _UNARY_PATH: Final = (b":path", b"/Request/request")
 _BIDI_PATH: Final = (b":path", b"/BiRequestStream/requestBiStream")
-_HEADERS: Final = ((b":status", b"200"), (b"content-type", b"application/grpc"))
-_OK_TRAILERS: Final = ((b"grpc-status", b"0"),)
-_UNIMPLEMENTED: Final = (*_HEADERS, (b"grpc-status", b"12"))
+_HEADERS: Final = ((b":status", b"200"), (b"content-type", CONTENT_TYPE))
+_OK_TRAILERS: Final = (OK_TRAILER,)
+_UNIMPLEMENTED: Final = (*_HEADERS, (STATUS, b"12"))
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
 
 

@@ -5,6 +5,11 @@ names, which breaks some scripts (see ``responses``). Uvicorn does not limit the
 head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client does), and makes a
 read about 20% more expensive.
 
+The proxy's ``h1_server`` does not fit either, and shares only ``request_parser``. It parses all
+input as it arrives, whereas this connection answers from a cache of parsed requests (``repeated``),
+and parses a backlog in the turn of its client's account. A proxy must also pass on what a node
+refuses or ignores, such as upgrades, heads of 1 MiB and targets that are not ASCII.
+
 Responses are sent in request order. The unread part of a request is never parsed as the next
 request. A client that stops reading only delays its own responses.
 

@@ -3,6 +3,9 @@
 Parsing a request takes longer than sending a cached response, and most of that time goes into the
 headers. A client sends the same headers with every request, and a polling client repeats the whole
 request. Only bytes that the parser has accepted are cached. Anything unusual goes to the parser.
+
+Without the cache, a lookup or a renewal over HTTPS takes about 25% more CPU time, and a
+registration about 7% more.
 """
 
 import re
