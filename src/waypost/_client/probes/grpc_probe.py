@@ -78,8 +78,6 @@ def request_of(check: Check) -> bytes:
 class GrpcResponseReader:
     """Reads HTTP/2 frames until they decide the result of the probe."""
 
-    __slots__ = ("_buffer", "_check", "_frames", "_message")
-
     def __init__(self, check: Check) -> None:
         self._check = check
         self._buffer = b""

@@ -20,6 +20,7 @@ import contextlib
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+import msgspec
 from msgspec.structs import replace
 
 from waypost._base.protocol.native.commands import Attach, Deregister, Detach, Register, encode_part
@@ -128,7 +129,7 @@ def _was_drained_by_others(record: Record) -> bool:
     return record.health == "draining" and record.cause != "nacos_disabled"
 
 
-class WriteQueue:
+class WriteQueue(msgspec.Struct, eq=False):
     """The unfinished writes of one connection.
 
     ``ClientInstances.offer`` records an offer by incrementing ``offers`` and adding it to
@@ -136,16 +137,12 @@ class WriteQueue:
     ``offer_completed`` reverses these three changes.
     """
 
-    __slots__ = ("_all_completed", "offered_by", "offered_names", "offers", "waiting")
-
-    def __init__(self) -> None:
-        # The first write is running. An empty deque would take 600 bytes per connection.
-        self.waiting: list[Callable[[], Awaitable[None]]] = []
-        self.offers = 0  # The writes that were submitted to the log and have not completed.
-        # The service of each of those writes, by the id of its call.
-        self.offered_names: dict[int, NacosName] = {}
-        self.offered_by: dict[int, Principal | None] = {}  # Likewise, its principal.
-        self._all_completed: asyncio.Event | None = None
+    # The first write is running. An empty deque would take 600 bytes per connection.
+    waiting: list[Callable[[], Awaitable[None]]] = []
+    offers: int = 0  # The writes that were submitted to the log and have not completed.
+    offered_names: dict[int, NacosName] = {}  # The service of each, by the id of its call.
+    offered_by: dict[int, Principal | None] = {}  # The principal of each, likewise.
+    _all_completed: asyncio.Event | None = None
 
     async def run(self) -> None:
         """Run the queued writes until none remain. Each write handles its own errors."""

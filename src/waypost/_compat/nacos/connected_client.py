@@ -7,7 +7,6 @@ registered for as long as the connection lasts.
 
 import asyncio
 import contextlib
-import enum
 import logging
 import secrets
 from functools import partial
@@ -71,19 +70,6 @@ _NAMING_WRITES: Final = (InstanceRequest, payloads.BatchInstanceRequest)
 _NODE_ERRORS: Final = (Unavailable, CutOff, TimedOut, UnknownSession)
 
 
-class _Ending(enum.Enum):
-    """The way in which a connection has ended, which decides what happens to its instances."""
-
-    # The client has ended its stream or violated the protocol. The instances are removed now.
-    CLOSED = enum.auto()
-    # The connection has broken, and the client may still be running. The instances are marked as
-    # suspect, and are removed as soon as their port is known to be closed (see `sessions.leases`).
-    BROKEN = enum.auto()
-    # This node has sent the client away, or has lost quorum. The instances remain for one lease
-    # period, in which the client can reconnect, possibly to another node, and register them again.
-    FAILOVER = enum.auto()
-
-
 class ConnectedClient(GrpcConnection):
     """The connection of one Nacos gRPC client.
 
@@ -128,7 +114,16 @@ class ConnectedClient(GrpcConnection):
             self.close()
 
     def connection_lost(self, exc: Exception | None) -> None:
-        ending = self._classify_ending()
+        """Free the connection's state. How it has ended decides what happens to its instances.
+
+        - This node has sent the client away, or has lost quorum. The instances remain for one lease
+          period, in which the client can reconnect, possibly to another node, and register again.
+        - The client has ended its stream or violated the protocol. The instances are removed now.
+        - The connection has broken, and the client may still be running. The instances are marked
+          as suspect, and are removed once their port is known to be closed (``sessions.leases``).
+        """
+        is_failover = self._was_sent_away or self._node.is_cut_off
+        is_broken = not self.is_closed  # The end of the client's stream also leads to `close`.
         self.is_closed = True
         self.was_reset = exc is not None
 
@@ -145,14 +140,8 @@ class ConnectedClient(GrpcConnection):
             self._subscriber = None
         self._instances.close_standby()
 
-        if ending is not _Ending.FAILOVER:
-            self._instances.end_sessions(self, is_broken=ending is _Ending.BROKEN)
-
-    def _classify_ending(self) -> _Ending:
-        if self._was_sent_away or self._node.is_cut_off:
-            return _Ending.FAILOVER
-        # ``close`` sets ``is_closed``. It is also called when the client ends its stream.
-        return _Ending.CLOSED if self.is_closed else _Ending.BROKEN
+        if not is_failover:
+            self._instances.end_sessions(self, is_broken=is_broken)
 
     def send_away(self) -> None:
         """Close the connection to make the client reconnect. Its instances stay registered."""

@@ -27,7 +27,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Final, cast
 
 import ngh2
 
@@ -38,14 +38,13 @@ from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tl
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import ProtocolViolation, WaypostError
 
+log = logging.getLogger("waypost.api.nacos")
+
 # The socket reads that are processed before the responses are sent. In a larger batch, the first
 # request would wait longer.
 _BATCH_SIZE: Final = 64
 
 CHUNK_BYTES: Final = 16 << 10  # Parsed in one step. It holds about a hundred small requests.
-
-log = logging.getLogger("waypost.api.nacos")
-
 CALLS_MAX: Final = 128  # Concurrent, per connection. RFC 9113 recommends at least 100.
 
 # A client with more unsent output is slow. Its requests are not processed, so that the send buffer
@@ -64,36 +63,22 @@ _UNIMPLEMENTED: Final = (*_HEADERS, (STATUS, b"12"))
 _CONFIGURATION: Final = ngh2.Configuration(max_inbound_header_list_size=8_192)
 
 
-class Connection(Protocol):
-    """The stages of one connection. They never raise: an error closes only that connection."""
-
-    def parse(self, data: bytes) -> None:
-        """Turn received bytes into HTTP/2 events."""
-
-    def handle_events(self) -> None:
-        """Handle the events that have been parsed."""
-
-    def serialize(self) -> bytes: ...
-
-    def write(self, data: bytes) -> None:
-        """Write bytes to the socket."""
-
-
 class Stages:
     """Queues the connections' input and output, and runs the stages.
 
     Input is queued by account. The scheduler lets the accounts take turns, so that one client
-    cannot delay the others.
+    cannot delay the others. A stage never raises: an error closes only its connection.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._scheduler = scheduler()
         # The chunks that wait to be parsed, by account.
-        self._received: dict[str, deque[tuple[Connection, bytes]]] = {}
-        self._sending: dict[Connection, None] = {}  # An ordered set of those that may have output.
+        self._received: dict[str, deque[tuple[GrpcConnection, bytes]]] = {}
+        # An ordered set of the connections that may have output.
+        self._sending: dict[GrpcConnection, None] = {}
 
-    def receive(self, connection: Connection, account: str, data: bytes) -> None:
+    def receive(self, connection: GrpcConnection, account: str, data: bytes) -> None:
         """Queue a chunk of at most ``CHUNK_BYTES`` to be parsed and handled."""
         if account not in self._received:
             self._received[account] = deque()
@@ -103,7 +88,7 @@ class Stages:
     def _defer(self, account: str) -> None:
         self._scheduler.defer(partial(self._handle_some, account), Priority.URGENT, account)
 
-    def send(self, connection: Connection) -> None:
+    def send(self, connection: GrpcConnection) -> None:
         """Make sure that a connection's pending output is sent soon."""
         if not self._sending:
             self._loop.call_soon(self._send_all)
@@ -113,7 +98,7 @@ class Stages:
         """Process an account's chunks in batches, until none remain or the time slice is over."""
         received = self._received[account]
         while received:
-            batch = list[tuple[Connection, bytes]]()
+            batch = list[tuple[GrpcConnection, bytes]]()
             size = 0
             while received and len(batch) < _BATCH_SIZE and size < CHUNK_BYTES:
                 connection, data = received.popleft()
@@ -311,6 +296,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
             self._update_reading()
 
     def parse(self, data: bytes) -> None:
+        """Turn received bytes into HTTP/2 events, for ``handle_events``."""
         self._queued_chunks -= 1
         try:
             if self._has_parsing_backlog and not self._queued_chunks:

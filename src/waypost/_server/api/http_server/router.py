@@ -29,8 +29,6 @@ AnyRoute = Route[Any]
 class PathRoutes[RouteT: AnyRoute]:
     """The routes that share one path, keyed by method."""
 
-    __slots__ = ("ending", "methods", "names", "path")
-
     def __init__(self, path: str) -> None:
         self.path = path
         self.methods: dict[str, RouteT] = {}
