@@ -155,16 +155,6 @@ class LeadershipTransfer:
     See Ongaro's Raft thesis, section 3.10.
     """
 
-    __slots__ = (
-        "_abandon_at",
-        "_ballot",
-        "_full_disk_retry_at",
-        "_has_sent_handoff",
-        "_peers",
-        "_state",
-        "target",
-    )
-
     def __init__(self, state: MemberState, ballot: Ballot, peers: dict[Nid, Progress]) -> None:
         self._state = state
         self._ballot = ballot

@@ -24,8 +24,6 @@ _REPAIRS_AT_ONCE = 64  # Entries per request. The limit keeps the messages small
 
 
 class DiskRepair:
-    __slots__ = ("_leader_ack", "_nonce", "_responses", "_state", "at")
-
     def __init__(self, state: MemberState) -> None:
         self._state = state
 

@@ -19,6 +19,8 @@ abstract methods.
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 
+import msgspec
+
 from waypost._consensus.core.contract import Boot, Role
 from waypost._consensus.core.entry import Ballot, Index, Nid, Ns, encode
 from waypost._consensus.core.epoch import Epoch
@@ -35,28 +37,25 @@ from waypost._consensus.core.repair import DiskRepair
 from waypost._consensus.core.settings import Settings
 
 
-class Campaign:
+class Campaign(msgspec.Struct, eq=False):
     """One election or pre-vote, in which a candidate collects promises for ``ballot``.
 
     Only promises for that ballot are stored, one per voter, so duplicates and responses to earlier
     attempts are never counted.
     """
 
-    __slots__ = ("ballot", "began", "commit", "is_pre", "overdue", "promises")
+    ballot: Ballot
 
-    def __init__(self, ballot: Ballot, commit: Index, began: Ns, *, is_pre: bool) -> None:
-        self.ballot = ballot
-        self.began = began
+    # The candidate's commit index when the election started. In Paxos, voters attach their entries
+    # after this index to their promises.
+    commit: Index
 
-        # The candidate's commit index when the election started. In Paxos, voters attach their
-        # entries after this index to their promises.
-        self.commit = commit
+    began: Ns
+    is_pre: bool
+    promises: dict[Nid, Promise] = {}
 
-        self.is_pre = is_pre
-        self.promises: dict[Nid, Promise] = {}
-
-        # The election that timed out before this pre-vote. Late promises can still win it.
-        self.overdue: Campaign | None = None
+    # The election that timed out before this pre-vote. Late promises can still win it.
+    overdue: Campaign | None = None
 
     def is_granted_by(self, promise: Promise) -> bool:
         """Return True if the response grants a vote, and belongs to this election."""

@@ -156,12 +156,11 @@ class DoubtfulEntries(msgspec.Struct, frozen=True):
     cause: Damage
 
 
-class _DoubtfulNote:
+class _DoubtfulNote(msgspec.Struct, eq=False):
     """The reasons why the latest note of one kind may not have been read."""
 
-    def __init__(self) -> None:
-        self.gap: Damage | None = None  # Unreadable bytes that may have contained such a note.
-        self.corrupt: Damage | None = None  # A note that was found but cannot be decoded.
+    gap: Damage | None = None  # Unreadable bytes that may have contained such a note.
+    corrupt: Damage | None = None  # A note that was found but cannot be decoded.
 
     @property
     def damage(self) -> Damage | None:

@@ -142,8 +142,6 @@ def _dominant(usage: Counter[str]) -> str | None:
 class BulkTable:
     """The saved refusals, and the saved outcomes of multi-command writes."""
 
-    __slots__ = ("_bytes", "_bytes_by_identity", "_count", "_count_max", "writes")
-
     def __init__(self, count_max: int) -> None:
         self.writes: dict[WriteId, PackedOutcomes] = {}  # In log order.
         self._count_max = count_max

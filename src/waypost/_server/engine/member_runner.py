@@ -43,8 +43,6 @@ class EngineHealth:
     - A fatal error stops the node.
     """
 
-    __slots__ = ("failure", "file_loss", "is_writable")
-
     def __init__(self) -> None:
         # False while the disk is full or read-only, and after a log file was lost.
         self.is_writable = True

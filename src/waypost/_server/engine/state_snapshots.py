@@ -81,8 +81,6 @@ COMPACT_BYTES: Final = 4 << 20
 class Storage:
     """The write-ahead log and the snapshot store of a node with a disk."""
 
-    __slots__ = ("_shut", "snapshots", "wal")
-
     def __init__(self, wal: Wal, snapshots: SnapshotStore, shut: Callable[[], None]) -> None:
         self.wal = wal
         self.snapshots = snapshots

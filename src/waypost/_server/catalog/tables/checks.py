@@ -50,20 +50,6 @@ class CheckTable:
     - ``count`` is the total number of checks.
     """
 
-    __slots__ = (
-        "_by_check_id",
-        "_reported",
-        "_reported_revision",
-        "changed",
-        "count",
-        "instances",
-        "nodes",
-        "revision",
-        "revisions",
-        "timed_out",
-        "versions",
-    )
-
     def __init__(self) -> None:
         self.instances: dict[InstanceKey, CheckedInstance] = {}
         self.nodes: dict[NodeName, States] = {}

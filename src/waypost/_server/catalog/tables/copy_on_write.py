@@ -67,8 +67,6 @@ class Capture[K, C]:
     Invariant: a value is never modified until the capture has either copied it or yielded it.
     """
 
-    __slots__ = ("_copies", "_copy", "_keys", "_untouched")
-
     def __init__(self, table: dict[K, Any], copy: Callable[[Any], C]) -> None:
         self._keys = list(table)
         self._untouched = table.copy()

@@ -36,24 +36,21 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_crash_ms: int = 0  # The cluster time of the first of those crashes.
 
 
-class DeclarationTable:
+class DeclarationTable(msgspec.Struct, eq=False):
     """The declarations by name. They are independent of instances and identities.
 
     Invariant: A name is in at most one of ``services``, ``workers`` and ``jobs``, and a worker or
     a job has no instances.
     """
 
-    __slots__ = ("jobs", "runs", "services", "sources", "workers")
+    services: dict[ServiceName, DeclaredService] = {}
+    workers: dict[ServiceName, DeclaredWorker] = {}
+    jobs: dict[ServiceName, DeclaredJob] = {}
+    runs: dict[ServiceName, tuple[Run, ...]] = {}
 
-    def __init__(self) -> None:
-        self.services: dict[ServiceName, DeclaredService] = {}
-        self.workers: dict[ServiceName, DeclaredWorker] = {}
-        self.jobs: dict[ServiceName, DeclaredJob] = {}
-        self.runs: dict[ServiceName, tuple[Run, ...]] = {}
-
-        # The source of each declaration, and of the identities and trust rules that have one. Code
-        # that deletes an identity or a trust rule must also delete its source.
-        self.sources: dict[EntryKey, EntrySource] = {}
+    # The source of each declaration, and of the identities and trust rules that have one. Code
+    # that deletes an identity or a trust rule must also delete its source.
+    sources: dict[EntryKey, EntrySource] = {}
 
     def of(self, name: ServiceName) -> DeclaredService:
         """Return the declaration of a service, or the defaults if it has none."""

@@ -26,8 +26,6 @@ class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class EventLog:
     """The most recent events, oldest first, and the total number of events ever fired."""
 
-    __slots__ = ("count", "latest")
-
     def __init__(self) -> None:
         self.latest: deque[UserEvent] = deque(maxlen=EVENTS_MAX)
         self.count = 0

@@ -65,20 +65,6 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class KeyTable:
-    __slots__ = (
-        "_by_key",
-        "_chunks",
-        "_held",
-        "_latest",
-        "_starts",
-        "_tombstone_keys",
-        "_tombstones",
-        "forgotten",
-        "is_read",
-        "revision",
-        "size",
-    )
-
     def __init__(self) -> None:
         self.revision: Revision = 0  # The latest change to any key, including deletions.
         self.forgotten: Revision = 0  # The latest deletion whose tombstone was dropped.

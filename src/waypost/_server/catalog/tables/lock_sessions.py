@@ -31,8 +31,6 @@ class LockSessionTable:
     Invariant: ``dependent`` contains exactly the lock sessions that depend on a check.
     """
 
-    __slots__ = ("_by_id", "_delays", "_prune_above", "dependent", "revision")
-
     def __init__(self) -> None:
         self.revision: Revision = 0  # When a lock session was last opened or closed.
         self._by_id: dict[str, LockSession] = {}

@@ -41,8 +41,6 @@ class NodeTable:
     entries. Every node in ``arrivals`` is in ``_instances``.
     """
 
-    __slots__ = ("_instances", "_mixed_case", "_names_by_id", "arrivals", "entries", "revision")
-
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
         self.revision: Revision = 0  # The latest change to any node entry, including removals.

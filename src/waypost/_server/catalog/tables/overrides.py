@@ -37,7 +37,7 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     removed_ms: int = 0  # The cluster time at which the instance was removed, if it is gone.
 
 
-class OverrideTable:
+class OverrideTable(msgspec.Struct, eq=False):
     """The layers by instance. The values are immutable, so a shallow copy is a snapshot.
 
     Invariants:
@@ -46,22 +46,19 @@ class OverrideTable:
     - ``gone`` contains exactly the layers whose instance is not registered, oldest first.
     """
 
-    __slots__ = ("gone", "hosts", "layers")
+    layers: dict[InstanceKey, Layer] = {}
 
-    def __init__(self) -> None:
-        self.layers: dict[InstanceKey, Layer] = {}
+    # The cluster time at which each instance was removed, or its retention was extended.
+    gone: dict[InstanceKey, int] = {}
 
-        # The cluster time at which each instance was removed, or its retention was extended.
-        self.gone: dict[InstanceKey, int] = {}
-
-        self.hosts: dict[HostKey, DrainedHost] = {}
+    hosts: dict[HostKey, DrainedHost] = {}
 
     def overlaid(self) -> OverrideTable:
-        copy = OverrideTable()
-        copy.layers = overlay(self.layers)
-        copy.gone = overlay(self.gone)
-        copy.hosts = self.hosts  # A transaction only reads them.
-        return copy
+        return OverrideTable(
+            layers=overlay(self.layers),
+            gone=overlay(self.gone),
+            hosts=self.hosts,  # A transaction only reads them.
+        )
 
     def drains_of(self, host: str, service: ServiceName) -> list[HostKey]:
         """Return the drains of a host that cover a service, beginning with the narrowest."""

@@ -39,8 +39,6 @@ class RuleHistory:
     Invariant: Every change after the revision ``floor`` is present.
     """
 
-    __slots__ = ("_size", "changes", "floor", "floor_ms")
-
     def __init__(self) -> None:
         self.changes: deque[RuleChange] = deque()
         self.floor: Revision = 0
