@@ -187,10 +187,6 @@ class SavedWrite(NamedTuple):
     outcome: int | None
 
 
-def _from_fields(fields: list[int | None]) -> Window:
-    return deque(fields, _FULL)
-
-
 def _with_write(window: Window | None, seq: int, revision: Revision, outcome: int | None) -> Window:
     """Return a copy of a window with one more write, or a first window if ``window`` is None."""
     if window is None:
@@ -207,10 +203,6 @@ def _find_write(window: Window, seq: int) -> SavedWrite | None:
         return None
     start = FIELDS * seqs.index(seq)
     return SavedWrite(cast("Revision", window[start + _REVISION]), window[start + _OUTCOME])
-
-
-def _is_full(window: Window) -> bool:
-    return len(window) == _FULL
 
 
 def _oldest_seq(window: Window) -> int:
@@ -328,7 +320,7 @@ class Origins:
         self.previous_expiry_revision = index
 
     def restore_window(self, client: str, fields: list[int | None]) -> None:
-        self._windows[client] = _from_fields(fields)
+        self._windows[client] = deque(fields, _FULL)
 
     def restore_bulk(self, client: str, seq: int, outcomes: list[Outcome]) -> None:
         self._bulk.put(client, seq, len(outcomes), _encode(outcomes))
@@ -360,7 +352,7 @@ class Origins:
             saved = _find_write(window, seq)
             if saved is not None:
                 return self._answer_duplicate(index, write, origin, saved)
-            if _is_full(window) and seq < _oldest_seq(window):
+            if len(window) == _FULL and seq < _oldest_seq(window):
                 return _too_old(origin, write), None  # The write may already have been applied.
 
         # The write is new. Give its client a new window, at the end of ``_windows``.

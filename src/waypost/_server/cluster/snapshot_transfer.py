@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 from waypost._consensus.core.contract import Ballot, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore, SnapshotWriter, StoredSnapshot
+from waypost._server.cluster.peer_calls import Send
 from waypost._server.runtime.tasks import cancel_all
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import (
@@ -71,9 +72,6 @@ RESEND_DELAYS_S: Final = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
 
 _SEND_RETRY_S: Final = 0.05  # How often a frame is sent again while the connection is not ready.
 _NOT_ACCEPTED: Final = -1  # The requested offset until the receiver has accepted the offer.
-
-# Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent.
-Send = Callable[[int, int, bytes], bool]
 
 # Receives the peer's id, the snapshot index, and whether the transfer succeeded.
 Sent = Callable[[int, int, bool], None]

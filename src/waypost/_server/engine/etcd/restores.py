@@ -82,10 +82,14 @@ async def require_not_restored(
         evidence = "its Raft log has started over"
 
     if not evidence:
-        # Record the current position. If that fails, the earlier record remains valid.
+        # Record the current position, unless another node has just changed the key. If that fails,
+        # the earlier record remains valid.
         with contextlib.suppress(Unavailable, Invalid):
             updated = await _with_position(client, keys, init, index)
-            await _update(client, keys, stored, updated)
+            await client.txn(
+                [rpc.modified_at(keys.init, stored.mod_revision)],
+                [rpc.put(keys.init, msgspec.json.encode(updated))],
+            )
         return
 
     # Mark the log as restored, so that the other nodes refuse it too.
@@ -152,11 +156,3 @@ async def _with_position(client: EtcdClient, keys: Keys, init: Init, index: int)
     header = (await client.snapshot_of([rpc.get(keys.head)])).header
     surplus = None if index == _UNKNOWN_INDEX else index - header.revision
     return replace(init, raft_term=header.raft_term, raft_surplus=surplus)
-
-
-async def _update(client: EtcdClient, keys: Keys, stored: rpc.KeyValue, init: Init) -> None:
-    """Replace the value of the ``init`` key, unless another node has just changed it."""
-    await client.txn(
-        [rpc.modified_at(keys.init, stored.mod_revision)],
-        [rpc.put(keys.init, msgspec.json.encode(init))],
-    )
