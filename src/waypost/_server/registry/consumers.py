@@ -63,20 +63,14 @@ class SampledCall(msgspec.Struct, frozen=True):
     choice: Choice
 
 
-class Consumer:
+class Consumer(msgspec.Struct, eq=False):
     """A service watch that belongs to a named consumer."""
 
-    __slots__ = ("account", "is_requested", "name", "request_sample", "sample")
-
-    def __init__(
-        self, account: str, name: Callable[[], str], request_sample: Callable[[], None]
-    ) -> None:
-        self.account = account
-        self.name = name
-        self.request_sample = request_sample
-        self.is_requested = False  # The node has asked for a sample that has not arrived yet.
-        # The latest sample, with the monotonic time at which it arrived.
-        self.sample: tuple[float, Choice] | None = None
+    account: str
+    name: Callable[[], str]
+    request_sample: Callable[[], None]
+    is_requested: bool = False  # The node has asked for a sample that has not arrived yet.
+    sample: tuple[float, Choice] | None = None  # The latest one, with its monotonic arrival time.
 
     def on_sample(self, body: bytes) -> None:
         if len(body) > SAMPLE_BYTES_MAX:

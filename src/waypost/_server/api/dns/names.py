@@ -151,8 +151,6 @@ Meaning = (
 class Names:
     """Parses and builds DNS names for a registry's domains and datacenter."""
 
-    __slots__ = ("_datacenter", "_domains", "_sites")
-
     def __init__(
         self,
         domains: Sequence[str] = DOMAINS,

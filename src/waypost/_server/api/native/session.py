@@ -6,6 +6,8 @@ derives from the name and the client's identity.
 
 from functools import partial
 
+import msgspec
+
 from waypost._base.protocol.native import provider_wire, wire
 from waypost._base.protocol.native.commands import Attach, Command, Detach, Outcome, encode_part
 from waypost._server.api.native.framed_connection import FramedConnection
@@ -226,46 +228,38 @@ class ConnectionSession:
         )
 
 
-class _Attaching:
+class _Attaching(msgspec.Struct, eq=False):
     """The callback object that receives the result of an ``Attach`` command.
 
     ``RequestHandler`` cannot receive this result directly. A client may use the same frame id for
     two requests, so the handler could confuse the result with the result of an ordinary write.
     """
 
-    __slots__ = ("_attach", "_session")
-
-    def __init__(self, session: ConnectionSession, attach: Attach) -> None:
-        self._session = session
-        self._attach = attach
+    session: ConnectionSession
+    attach: Attach
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        self._session.attached(self._attach, request_id, revision, outcomes)
+        self.session.attached(self.attach, request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        self._session.not_attached(request_id, error)
+        self.session.not_attached(request_id, error)
 
 
-class _Detaching:
+class _Detaching(msgspec.Struct, eq=False):
     """The callback object that receives the result of a ``Detach`` command."""
 
-    __slots__ = ("_handler", "_id", "_session")
-
-    def __init__(
-        self, session: ConnectionSession, session_id: str, handler: OutcomeReceiver
-    ) -> None:
-        self._session = session
-        self._id = session_id
-        self._handler = handler
+    session: ConnectionSession
+    session_id: str
+    handler: OutcomeReceiver
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
         """Complete the DETACH request, even if the session had already ended."""
-        self._session.detached(self._id)
-        self._handler.completed(request_id, revision, outcomes)
+        self.session.detached(self.session_id)
+        self.handler.completed(request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
         """Report that the DETACH request failed or that its outcome is unknown.
 
         The session stays attached to the connection.
         """
-        self._handler.failed(request_id, error)
+        self.handler.failed(request_id, error)

@@ -23,6 +23,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import NamedTuple
 
+import msgspec
+
 from waypost._server.registry.reads.watcher import ALL, Watcher
 from waypost._server.runtime.chunking import Steps
 from waypost.model import ServiceName
@@ -36,19 +38,16 @@ class Confirmations(NamedTuple):
     connections: int = 0  # To the instance, as the watchers have reported them.
 
 
-class _Drain:
+class _Drain(msgspec.Struct, eq=False):
     """The watchers for which one drain is waiting."""
 
-    __slots__ = ("connections", "done", "instance_id", "revision", "service", "total", "waiting")
-
-    def __init__(self, service: str, revision: int, instance_id: str) -> None:
-        self.service = service
-        self.instance_id = instance_id
-        self.connections = 0  # To the draining instance, as the watchers have reported so far.
-        self.revision = revision
-        self.total = 0  # All watchers, including those that are no longer in `waiting`.
-        self.waiting: set[Watcher] = set()
-        self.done = asyncio.Event()
+    service: str
+    revision: int
+    instance_id: str
+    connections: int = 0  # To the draining instance, as the watchers have reported so far.
+    total: int = 0  # All watchers, including those that are no longer in `waiting`.
+    waiting: set[Watcher] = msgspec.field(default_factory=set)
+    done: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     def add(self, watchers: Collection[Watcher]) -> None:
         """Count watchers, and wait for those that are not known to have applied the revision."""

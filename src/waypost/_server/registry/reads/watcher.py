@@ -1,6 +1,7 @@
 """The types of a watch, a subscription to the changes of one service or of all services."""
 
 from collections.abc import Callable, Collection
+from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
 from typing import Any, Final, Protocol
 
@@ -79,6 +80,8 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
     shows: Callable[[ServiceName], bool] = lambda _: True
 
 
+# Not a Struct, whose fields take over twice as long to assign. Every delivery assigns `sent`.
+@dataclass(slots=True, eq=False, repr=False)
 class Watcher:
     """The state of one watch, including the last revisions that were sent and acknowledged.
 
@@ -87,46 +90,29 @@ class Watcher:
     response advances ``seen``.
     """
 
-    __slots__ = (
-        "awaited",
-        "confirms",
-        "is_active",
-        "is_dropped",
-        "is_internal",
-        "is_lagging",
-        "only",
-        "reader",
-        "requested",
-        "seen",
-        "sees_by",
-        "send_request",
-        "sent",
-        "service",
-    )
+    service: str
+    reader: Reader
 
-    def __init__(
-        self, service: str, reader: Reader, *, confirms: bool, sees_by: Callable[[str], bool] | None
-    ) -> None:
-        self.sees_by = sees_by  # Tests which authors the watcher may see. None hides all.
-        self.service = service
-        # The services to include in snapshots when watching all services. Empty means no filter.
-        self.only: Collection[str] = ()
-        self.reader = reader
-        # The watcher acknowledges the revisions that it has applied. Otherwise, a revision counts
-        # as applied as soon as it has been sent.
-        self.confirms = confirms
-        # Asks the client to confirm a revision, or is None if the client cannot be asked.
-        self.send_request: Callable[[int], None] | None = None
-        self.sent = 0  # The reader has been sent all changes up to this revision.
-        self.awaited = 0  # The highest revision for which a drain has waited.
-        self.requested = 0  # The highest revision that the client was asked to confirm.
-        # The highest confirmed revision. The client has usually applied later ones too.
-        self.seen = 0
-        self.is_lagging = False  # Batches are skipped until `Watches` brings it up to date.
-        # The client has lost its connection, and may keep calling the same instances.
-        self.is_dropped = False
-        self.is_internal = False  # The reader is a cache or an index in this process, not a client.
-        self.is_active = True
+    _: KW_ONLY
+    # The watcher acknowledges the revisions that it has applied. Otherwise, a revision counts as
+    # applied as soon as it has been sent.
+    confirms: bool
+    # Asks the client to confirm a revision, or is None if the client cannot be asked.
+    send_request: Callable[[int], None] | None
+    sees_by: Callable[[str], bool] | None  # Tests which authors it may see. None hides them all.
+    # The services to include in snapshots when watching all services. Empty means no filter.
+    only: Collection[str]
+    is_internal: bool  # The reader is a cache or an index in this process, not a client.
+
+    sent: int = 0  # The reader has been sent all changes up to this revision.
+    awaited: int = 0  # The highest revision for which a drain has waited.
+    requested: int = 0  # The highest revision that the client was asked to confirm.
+    seen: int = 0  # The highest confirmed revision. The client has usually applied later ones too.
+
+    is_active: bool = True
+    is_lagging: bool = False  # New batches are skipped until `Watches` brings it up to date.
+    # The client has lost its connection, and may keep calling the same instances.
+    is_dropped: bool = False
 
     def deliver(self, batch: ChangeBatch) -> None:
         """Send the part of a batch that the watcher may see."""

@@ -71,11 +71,16 @@ class Watches:
 
         ``since`` is the revision that the client already has, or 0 if it has none.
         """
-        watcher = Watcher(service, reader, confirms=options.confirms, sees_by=options.sees_by)
-        send_request = options.send_request
-        watcher.only = options.only
-        watcher.is_internal = options.is_internal
-        watcher.send_request = send_request
+        watcher = Watcher(
+            service,
+            reader,
+            confirms=options.confirms,
+            send_request=options.send_request,
+            sees_by=options.sees_by,
+            only=options.only,
+            is_internal=options.is_internal,
+        )
+
         by_service = self._internal if watcher.is_internal else self._by_service
         by_service.setdefault(service, {})[watcher] = None
 
@@ -86,7 +91,7 @@ class Watches:
         elif 0 < since <= self._catalog.revision:
             watcher.sent = since
             # A client that can be asked may have received the revision without applying it yet.
-            watcher.seen = 0 if send_request else since
+            watcher.seen = 0 if options.send_request else since
             self._send_missed(watcher)
         else:
             # The client has no revision, or one that is newer than this node's. A newer revision
@@ -95,7 +100,7 @@ class Watches:
             self._send_snapshot(watcher)
 
         # Until it has applied its first event, a new watcher may use instances from its cache.
-        if send_request is not None and self.drains.pending:
+        if options.send_request is not None and self.drains.pending:
             self.drains.add_watcher(watcher)
         return watcher
 

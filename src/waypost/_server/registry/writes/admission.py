@@ -103,8 +103,6 @@ class PendingResults:
 class Backups:
     """Counts the backups that clients are downloading from this node, across all APIs."""
 
-    __slots__ = ("open",)
-
     def __init__(self) -> None:
         self.open = 0
 

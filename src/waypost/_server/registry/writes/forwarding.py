@@ -18,6 +18,8 @@ import heapq
 from collections.abc import Callable
 from typing import Final
 
+import msgspec
+
 from waypost._base.protocol.native.commands import Command, Origin, Outcome
 from waypost._server.registry.writes.replica import OutcomeReceiver, Proposal
 from waypost._server.runtime.problems import report_to_loop
@@ -60,17 +62,13 @@ Send = Callable[[int, int, bytes], bool]
 _Committed = tuple[int, int, Proposal, Forwarded]
 
 
-class _Sent:
+class _Sent(msgspec.Struct, eq=False):
     """A batch of writes that was sent to the leader and has not been acknowledged yet."""
 
-    __slots__ = ("leader", "proposal", "sent_ns", "since_ns")
-
-    def __init__(self, leader: int, proposal: Proposal, since_ns: int, sent_ns: int) -> None:
-        self.leader = leader
-        self.proposal = proposal
-        # Since when the writes have waited for a leader. A retry keeps it.
-        self.since_ns = since_ns
-        self.sent_ns = sent_ns
+    leader: int
+    proposal: Proposal
+    since_ns: int  # Since when the writes have waited for a leader. A retry keeps it.
+    sent_ns: int
 
 
 class Forwarding:
