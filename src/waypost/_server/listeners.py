@@ -304,12 +304,12 @@ def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
 
     for module in modules:
         importlib.import_module(f"waypost._server.api.{module}")
-    return {name: _load_listener(name, config) for name in config.apis}
 
-
-def _load_listener(name: str, config: ServerConfig) -> ExtensionListener:
-    kind: type[ExtensionListener] = extensions.load(name, extensions.apis()[name].listener)
-    return kind(config)
+    listeners = {}
+    for name in config.apis:
+        kind: type[ExtensionListener] = extensions.load(name, extensions.apis()[name].listener)
+        listeners[name] = kind(config)
+    return listeners
 
 
 def _serves_dns(config: ServerConfig) -> bool:
