@@ -26,7 +26,7 @@ LATEST_SYNCS: Final = 25  # A disk is rated by few syncs, so that a repair is no
 # How long a committed write stays traced, so that a member that is down cannot prolong it.
 _TRACE_MS_MAX: Final = 500
 
-_HISTORY_MAX: Final = 60  # For events, and for traced writes.
+_HISTORY_MAX: Final = 60  # The number of events, and of traced writes, that are kept.
 
 EventKind = Literal["lost", "stands", "votes", "leads", "follows", "waits", "write"]
 

@@ -19,7 +19,7 @@ from waypost.errors import CutOff, ReadOnly, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.server")
 
-BARRIER_TIMEOUT_S: Final = 5.0  # For a linearizable read. It spans several elections.
+BARRIER_TIMEOUT_S: Final = 5.0  # A linearizable read can wait through several elections.
 RETRY_S: Final = 0.02  # The delay after a failed read barrier avoids a busy loop during elections.
 
 # The data age of a node that has never caught up with the cluster. It is the largest integer that

@@ -95,7 +95,8 @@ class Node:
         # These run after an identity or the security mode changes.
         self.on_new_access: list[Callable[[], None]] = []
         self.on_tick: list[Callable[[], None]] = []
-        self.on_second: list[Callable[[], None]] = []  # Periodic work that is not urgent.
+        # These run about once a second, for the periodic work that is not urgent.
+        self.on_second: list[Callable[[], None]] = []
         self._second_ends_ns = 0
         # These run when the node begins to stop, while its peers are still connected.
         self.on_stop: list[Callable[[], None]] = []
@@ -112,7 +113,8 @@ class Node:
             hold_ms=self.settings.silent_hold_ms,
         )
         self.sessions = self.liveness.sessions
-        self.native_addresses: tuple[str, ...] = ()  # Of all members, or empty for a single node.
+        # One for each member, or empty for a single-node cluster.
+        self.native_addresses: tuple[str, ...] = ()
 
         self.admission = Admission()
         self._engine: Engine | None = None  # None until `start`.

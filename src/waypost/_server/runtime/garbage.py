@@ -98,7 +98,7 @@ class Collector:
     def __init__(self, connections: Callable[[], int]) -> None:
         """``connections`` returns the number of open connections."""
         self._connections = connections
-        # At each recent check of the heap.
+        # The number of open connections at each recent check of the heap.
         self._connection_counts = deque[int](maxlen=_PEAK_CHECKS)
         self._young_collected_at_cpu_s = thread_time()
         self._young_collections_since_check = 0

@@ -106,7 +106,8 @@ class Scheduler:
     def __init__(self) -> None:
         self.stall_meter = StallMeter()
         self._queues = [FairQueue[Callback]() for _ in Priority]
-        self._together: list[Callback] = []  # From `call_together`, until they run.
+        # The callbacks from `call_together` that have not run yet.
+        self._together: list[Callback] = []
         self._is_scheduled = False  # `_iterate` will run in the next iteration. False while idle.
 
         # The current slice

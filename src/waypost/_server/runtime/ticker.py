@@ -10,7 +10,7 @@ from waypost._server.runtime.wakeups import EARLY_S, wakeups
 
 log = logging.getLogger("waypost.server")
 
-TICK_S: Final = 0.25  # Short enough for a person not to notice it.
+TICK_S: Final = 0.25  # The interval of the periodic work, too short for a person to notice.
 
 # A longer gap between two ticks or lease checks is a stall. The node cannot receive renewals during
 # a stall, so all leases are extended afterwards. A stall is *long* if the gap exceeds this limit
@@ -44,7 +44,7 @@ class Ticker:
         self._awake_s = 0.0  # The time of the last tick or lease check.
         self._prompt_from_s = 0.0
         self.scheduler = scheduler()
-        self.stalls = 0  # Counts only the long ones.
+        self.stalls = 0  # Counts only long stalls (see `STALL_S`).
 
     @property
     def is_prompt(self) -> bool:

@@ -54,7 +54,8 @@ class AllowedAddresses:
         # From `--check-allow`, or None if the option was not given.
         self._networks = None if networks is None else tuple(map(_network, networks))
         self._own_host = own_host
-        self.judge = lru_cache(maxsize=65_536)(self._judge)  # Every health probe calls it.
+        # Cached, because every health probe calls it.
+        self.judge = lru_cache(maxsize=65_536)(self._judge)
 
     def registered_from(self, client: str) -> str:
         """Return the host to record as the origin of a registration sent by ``client``.

@@ -105,7 +105,7 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # By node id. They are sent separately, because the configuration of a single-node cluster may
     # not include an address.
     addresses: dict[int, str] = {}
-    # The highest that the node supports. Only a node without a cluster sets it.
+    # The highest version that the node supports. Only a node without a cluster sets it.
     max_cluster_version: int = 0
     # The cluster must enable authentication, and the node has not seen that happen yet. Until then,
     # the log looks like that of an open registry. A node without a cluster reports whether its own

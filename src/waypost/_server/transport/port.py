@@ -44,14 +44,15 @@ class NativePort:
     def __init__(self, host: str, port: int, keys: NodeKeys | None = None) -> None:
         self.keys = keys or NodeKeys("", "")
         self.handshakes = HandshakeQueue()  # Shared with the node's other ports.
-        self.is_fixed = port != 0  # Otherwise the port is random, and no other node can expect it.
+        self.is_fixed = port != 0  # No other node can expect a port that is chosen at random.
         self._host = host
         self._port = port
         self._listeners: list[TlsListener] = []
         self._servers: list[asyncio.Server] = []
         # Creates each connection's handler. Until it is set, new connections wait.
         self._protocol_factory: Callable[[], asyncio.Protocol] | None = None
-        self._waiting: dict[_WaitingConnection, None] = {}  # For a handler, in order of arrival.
+        # The connections that wait for a handler, in order of arrival.
+        self._waiting: dict[_WaitingConnection, None] = {}
 
     def set_protocol_factory(self, make: Callable[[], asyncio.Protocol]) -> None:
         """Install ``make`` as the protocol factory for all new and waiting connections."""

@@ -40,7 +40,7 @@ _HANDSHAKES_AT_ONCE: Final = 4
 # Gives a batch of handshakes time to run before their CPU time is measured.
 _MEASURE_AFTER_S: Final = 0.001
 
-_CPU_SHARE: Final = 1 / 3  # For handshakes. The rest is for the clients that are connected.
+_CPU_SHARE: Final = 1 / 3  # Handshakes may use this share. The rest is for connected clients.
 
 log = logging.getLogger("waypost.server")
 
@@ -148,7 +148,7 @@ class HandshakeQueue:
     def __init__(self) -> None:
         # The waiters of each lane, oldest first. The first lane is next.
         self._lanes: dict[Hashable, deque[_Waiter]] = {}
-        self._room = _HANDSHAKES_AT_ONCE  # How many may still start before the next pause.
+        self._room = _HANDSHAKES_AT_ONCE  # The handshakes that may start before the next pause.
         self._began_s = time.monotonic()
         self.spent_s = 0.0  # The handshakes' CPU time since `_began_s`, when the last pause ended.
 

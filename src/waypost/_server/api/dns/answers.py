@@ -27,7 +27,8 @@ from waypost._server.api.dns.message import (
 )
 from waypost._server.runtime.chunking import Steps
 
-MANY: Final = 256  # With more instances, an answer is too expensive to rebuild on every change.
+# Above this many instances, an answer is too expensive to rebuild on every change.
+MANY: Final = 256
 
 TCP_BYTES_MAX: Final = 65_535  # The length prefix of a message is a 16-bit integer.
 ID_BYTES: Final = 2  # Every message starts with the query id.

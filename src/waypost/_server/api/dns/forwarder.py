@@ -53,7 +53,7 @@ _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 # which leaves time to try two servers.
 WAIT_S: Final = 2.0
 
-TARGET_RECORDS_MAX: Final = 256  # The most copied for a CNAME's target, which takes about 1 ms.
+TARGET_RECORDS_MAX: Final = 256  # Copying this many for a CNAME's target takes about 1 ms.
 
 # The limit on concurrent queries, which the networks share. Each query opens a socket, so the node
 # could otherwise run out of file descriptors.

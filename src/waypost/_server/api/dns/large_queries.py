@@ -32,7 +32,7 @@ class LargeQueries:
         self._replies = replies
         self._tasks = tasks
         self._waiting: dict[Hashable, list[tuple[LargeQuery, Deliver]]] = {}
-        self._bytes = 0  # Of the waiting queries, including those that the task is answering.
+        self._bytes = 0  # The memory of the waiting queries, including those being answered.
 
     def add(self, query: LargeQuery, deliver: Deliver) -> None:
         """Pass a query's reply to ``deliver``. The reply is SERVFAIL if too many queries wait."""

@@ -29,7 +29,9 @@ from waypost.model import Record
 PRIORITY: Final = 1  # Of every SRV record, as in Consul.
 WEIGHT_MAX: Final = 65_535  # The SRV weight field has 16 bits.
 _HAPROXY_STEP: Final = 256  # HAProxy divides each SRV weight by this number and rounds up.
-_HAPROXY_WEIGHT_MAX: Final = 255  # A larger one, times `_HAPROXY_STEP`, overflows 16 bits.
+
+# A larger weight would overflow 16 bits when it is multiplied by `_HAPROXY_STEP`.
+_HAPROXY_WEIGHT_MAX: Final = 255
 
 
 def address_records(

@@ -86,7 +86,7 @@ class CachedReply:
         self.answer = answer
         self.digest = b""  # The answer's digest, or b"" until an agent needs it.
 
-        self.revision = revision  # The latest at which the reply is known to be correct.
+        self.revision = revision  # The reply is known to be correct up to this revision.
         self.service_revisions = service_revisions
         self.good_until_s = 0.0  # Until this monotonic time, even a stale reply may be served.
 

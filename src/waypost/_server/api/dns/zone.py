@@ -90,7 +90,6 @@ _PICK_RECORDS_MAX: Final = 10_000
 
 # Zone transfers are not supported, so the three SOA timers simply match Consul's defaults.
 _REFRESH_S: Final = 3600
-
 _RETRY_S: Final = 600
 _EXPIRE_S: Final = 86_400
 

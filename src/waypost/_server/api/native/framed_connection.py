@@ -93,7 +93,8 @@ class FramedConnection(asyncio.Protocol, ABC):
         self._is_building = False
         self._is_reading = True
         self._is_resuming = False  # A call of `_resume` is scheduled.
-        self._last_buffer_size = 0  # Of the write buffer, when `_extend_idle_deadline` last ran.
+        # The write buffer's size when `_extend_idle_deadline` last checked it.
+        self._last_buffer_size = 0
         self._outbox = bytearray()
         # The latest chunk contained several requests, so responses are buffered and sent together.
         self._is_pipelining = False

@@ -228,7 +228,8 @@ class NativeWatch:
             )
 
         self._unsent_rows: _UnsentRows | None = None  # The snapshot that is being sent, if any.
-        self._unsent_confirmation = 0  # The revision to have confirmed after that snapshot, or 0.
+        # The revision that the client is asked to confirm after that snapshot, or 0.
+        self._unsent_confirmation = 0
 
         self.watcher: Watcher  # The registry's side of the watch. `NativeWatches.begin` sets it.
         self.size = 0  # The bytes that the watch counts toward its client's limit.

@@ -70,7 +70,8 @@ class LineFiles:
         self.failure = ""  # Why the latest append failed, or "" if it succeeded.
         self._gaps_line = gaps_line
         self._newest = ""  # The path of the file last appended to, or "" if it must be looked up.
-        self.last_revision_at_start = self._repair()  # Of the last intact line, or 0.
+        # The revision of the last intact line when the directory was opened, or 0.
+        self.last_revision_at_start = self._repair()
 
     def lines(
         self, since: str, written: Future[None], *, newest_first: bool = False

@@ -72,7 +72,8 @@ _LOGGED_FIELDS: Final = {
 # These fields hold structs, which are also searched for `_LOGGED_FIELDS`.
 _NESTED_FIELDS: Final = ("register", "instance", "entry", "trust_rule")
 
-_LOGGED_IF_FALSE: Final = ("is_enforced", "is_drained")  # Other empty fields are omitted.
+# These switches are logged even when they are off. Other empty fields are omitted.
+_LOGGED_IF_FALSE: Final = ("is_enforced", "is_drained")
 
 FOLDER: Final = "audit"
 _ABOUT_MAX: Final = 32  # The most subjects, such as key names, which keeps an access line short.

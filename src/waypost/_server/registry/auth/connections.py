@@ -106,7 +106,7 @@ class ClientInfo(Holder):
         super().__init__(connection_tracker, protocol)
         self._tracker = connection_tracker
         self.address = address
-        self.fingerprint = ""  # Of the cluster secret that the TLS handshake has used, if any.
+        self.fingerprint = ""  # Identifies the cluster secret of the TLS handshake, if any.
         self.client_id = ""  # A native client uses the same id on all of its connections.
         self.is_exposed = is_exposed  # The connection comes from another machine without TLS.
         self.is_relayed = False  # The client is a proxy that sends the requests of other clients.

@@ -154,7 +154,8 @@ class WriteUsage:
         self._pending_commands = 0
         self._pending_bytes = 0
         self._last_window_ns = 0  # The start of the window in which this subject last wrote.
-        self._written = 0  # Its commands in that window. A new window starts from zero.
+        # The commands that it wrote in that window. A new window starts from zero.
+        self._written = 0
 
     def is_far_from_limits(self, commands: int, size: int) -> bool:
         """Return True if ``begin`` would accept these commands, even as separate writes."""

@@ -141,7 +141,7 @@ class Principal:
         self.usage: Usage | None = None  # None if no limits apply.
         self.needs = Needs()
         self.last_request = LastRequest()
-        self.session = ""  # The one attached to the client's native connection, if any.
+        self.session = ""  # The session of the client's native connection, if any.
         self._acts_for: ActFor | None = None
         # The commands allowed since the last `refresh`, keyed by `permission_cache_key`.
         self._allowed: set[tuple[str, str]] = set()

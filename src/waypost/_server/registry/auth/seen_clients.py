@@ -314,7 +314,8 @@ class Departures:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.by_tenant: dict[str, dict[str, SeenClient]] = {}  # Then by client id, oldest first.
+        # The inner dicts are keyed by client id, oldest first.
+        self.by_tenant: dict[str, dict[str, SeenClient]] = {}
 
     def add(self, client: ClientDescription) -> None:
         """Keep a native client's lookups, because its next connection starts without any."""

@@ -35,7 +35,7 @@ class Confirmations(NamedTuple):
 
     watchers: int
     unseen: int  # The watchers that did not confirm in time.
-    connections: int = 0  # To the instance, as the watchers have reported them.
+    connections: int = 0  # The connections to the instance that the watchers have reported.
 
 
 class _Drain(msgspec.Struct, eq=False):
@@ -44,7 +44,7 @@ class _Drain(msgspec.Struct, eq=False):
     service: str
     revision: int
     instance_id: str
-    connections: int = 0  # To the draining instance, as the watchers have reported so far.
+    connections: int = 0  # The connections to the instance that the watchers have reported so far.
     total: int = 0  # All watchers, including those that are no longer in `waiting`.
     waiting: set[Watcher] = msgspec.field(default_factory=set)
     done: asyncio.Event = msgspec.field(default_factory=asyncio.Event)

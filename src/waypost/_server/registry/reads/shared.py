@@ -50,7 +50,7 @@ class SharedResponses:
     def __init__(self) -> None:
         self._entries = OrderedDict[Hashable, _Entry]()
         self._size = 0
-        self._builds = 0  # How many have begun.
+        self._builds = 0  # The number of builds that have begun.
         # The requests that wait for each value that is being built.
         self._waiting: dict[Hashable, list[Wakeup]] = {}
         # One lock for each lane in which a value is being built (see `get`).

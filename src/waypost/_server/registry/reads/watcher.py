@@ -21,7 +21,7 @@ class ChangeBatch:
         self, revision: int, changes: list[Change], rerouted: Collection[ServiceName] = ()
     ) -> None:
         self.revision = revision
-        self.changes = changes  # To instances. Empty if only routing rules changed.
+        self.changes = changes  # The changes to instances. Empty if only routing rules changed.
         self.rerouted = rerouted  # The services whose rules or call settings may have changed.
         self.encoded: dict[str, Any] = {}  # Each API stores its encoding for its other watchers.
 
@@ -99,7 +99,8 @@ class Watcher:
     confirms: bool
     # Asks the client to confirm a revision, or is None if the client cannot be asked.
     send_request: Callable[[int], None] | None
-    sees_by: Callable[[str], bool] | None  # Tests which authors it may see. None hides them all.
+    # A test for the authors that the watcher may see, or None if it may see none.
+    sees_by: Callable[[str], bool] | None
     # The services to include in snapshots when watching all services. Empty means no filter.
     only: Collection[str]
     is_internal: bool  # The reader is a cache or an index in this process, not a client.

@@ -52,11 +52,14 @@ class Site:
         self.watches = Watches(self.catalog, lambda steps: scheduler().run(steps))
         self.cluster = ""  # The site's cluster id, or "" until its first snapshot arrives.
         self.awaited_until_s = time.monotonic() + AWAIT_S
-        self.revision: Revision = 0  # The last one of the remote log that has been applied here.
+        # The last revision of the remote log that this replica has applied.
+        self.revision: Revision = 0
         # The monotonic time at which the replica was last known to be up to date.
         self.current_at_s = 0.0
-        self.as_of_ms = 0  # The Unix time at which it was last up to date, or 0 while connected.
-        self.unready_reason = "The link has not connected yet."  # Empty while it is connected.
+        # The Unix time at which the replica was last up to date, or 0 while it is connected.
+        self.as_of_ms = 0
+        # Why the remote site is disconnected, or "" while it is connected.
+        self.unready_reason = "The link has not connected yet."
         # These receive the names of the services whose instances may have changed.
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
 

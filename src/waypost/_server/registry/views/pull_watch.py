@@ -18,7 +18,8 @@ from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.reads.watcher import ChangeBatch, WatchOptions
 from waypost._server.registry.views.interface import ReadView
 
-FEEDS_MAX: Final = 1024  # The event streams of a node. Each tenant has a share (see `tenants`).
+# The limit on a node's event streams. Each tenant has a share (see `tenants`).
+FEEDS_MAX: Final = 1024
 
 # Delivery to a stream pauses at this many buffered changes, which bounds its memory.
 _PENDING_CHANGES_MAX: Final = 256

@@ -51,7 +51,7 @@ STALL_NS: Final = 750_000_000
 # bytes, so one follower can fill at most half of the leader's queue for forwarded writes.
 UNDER_WAY_MAX: Final = 16
 
-PARTS_MAX: Final = 2_048  # The writes per frame. Decoding more could stall the leader.
+PARTS_MAX: Final = 2_048  # Decoding a frame with more writes could stall the leader.
 PART_BYTES_MAX: Final = 1 << 20  # The payload of a frame has the same limit as a log entry.
 
 # Sends a frame, given the node id, the kind and the body. Returns False if it was not sent.

@@ -185,7 +185,7 @@ class _Write(NamedTuple):
     receiver: OutcomeReceiver
     request_id: int
     origin: Origin | None
-    protocol: str  # In which a client has sent the write, or "" if none is recorded.
+    protocol: str  # The client's protocol, or "" if none is recorded.
 
     @property
     def size(self) -> int:
