@@ -35,6 +35,7 @@ import msgspec
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.os.cache_files import open_cache_file
 from waypost._server.api.http_server.responses import Headers
+from waypost._server.indexes import add_count, discard_from
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of
 
@@ -117,6 +118,10 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
         return self.token_key, self.subject
 
     @property
+    def tenant(self) -> str:
+        return tenant_of(self.account)
+
+    @property
     def is_lookup(self) -> bool:
         return not self.is_minor
 
@@ -194,22 +199,19 @@ class CacheFile:
         _convert_times(saved)
         return saved
 
-    async def wait_for_write(self) -> None:
-        """Wait for the latest write, which continues even if its caller is canceled."""
-        if self._writing is not None:
+    async def save(self, cache: Cache, *, is_last: bool) -> None:
+        """Replace an outdated file in a thread, if that is urgent or within the rate limit."""
+        if self._writing is not None:  # A write continues even if its caller is canceled.
             await asyncio.wait([self._writing])
 
-    def needs_write(self, *, is_last: bool) -> bool:
-        """Return True if the file is outdated, and a write is urgent or within the rate limit."""
-        is_urgent = is_last or self.has_revoked_entries
-        is_due = is_urgent or time.monotonic() >= self._next_write_s
-        return self._path is not None and self.is_outdated and is_due
-
-    async def write(self, entries: list[Entry], origin: Origin | None) -> None:
-        """Replace the file in a worker thread. Call this only if ``needs_write`` returns True."""
-        assert self._path is not None
         now_s = time.monotonic()
-        content = msgspec.msgpack.encode(SavedCache(time.time(), now_s, entries, origin))
+        is_urgent = is_last or self.has_revoked_entries
+        is_due = is_urgent or now_s >= self._next_write_s
+        if self._path is None or not self.is_outdated or not is_due:
+            return
+
+        entries = [entry for entry in cache if entry.is_saved]
+        content = msgspec.msgpack.encode(SavedCache(time.time(), now_s, entries, cache.origin))
         self.is_outdated = False
         self._next_write_s = now_s + len(content) / WRITE_BYTES_PER_S
 
@@ -338,9 +340,8 @@ class Cache:
         if entry.is_saved:
             self._file.is_outdated = True
 
-        self._entry_counts[entry.token_key] -= 1
-        if not self._entry_counts[entry.token_key]:
-            del self._entry_counts[entry.token_key]
+        add_count(self._entry_counts, entry.token_key, -1)
+        if entry.token_key not in self._entry_counts:
             self.tokens.pop(entry.token_key, None)
 
     def revoke(self, entries: Iterable[Entry]) -> None:
@@ -363,10 +364,7 @@ class Cache:
 
     async def save(self, *, is_last: bool = False) -> None:
         """Write the changed cache to its file if the rate allows it. Only log a failure."""
-        await self._file.wait_for_write()
-        if self._file.needs_write(is_last=is_last):
-            entries = [entry for entry in self._entries.values() if entry.is_saved]
-            await self._file.write(entries, self.origin)
+        await self._file.save(self, is_last=is_last)
 
 
 class _EvictionOrder:
@@ -392,39 +390,22 @@ class _EvictionOrder:
         return next(iter(queue))
 
     def mark_used(self, entry: Entry) -> None:
-        self._queues[_tenant_and_rank(entry)].move_to_end(entry.key)
+        self._queues[entry.tenant, entry.rank].move_to_end(entry.key)
 
     def add(self, entry: Entry) -> None:
-        self._queues[_tenant_and_rank(entry)][entry.key] = None
-        self._bytes_by_tenant[tenant_of(entry.account)] += entry.size
+        self._queues[entry.tenant, entry.rank][entry.key] = None
+        self._bytes_by_tenant[entry.tenant] += entry.size
 
     def replace(self, old: Entry, new: Entry) -> None:
         """Replace an entry. Its key keeps its place, unless the tenant or the rank has changed."""
         self.add(new)
-        self._subtract_size(old)
-        if _tenant_and_rank(old) != _tenant_and_rank(new):
-            self._dequeue(old)
+        add_count(self._bytes_by_tenant, old.tenant, -old.size)
+        if (old.tenant, old.rank) != (new.tenant, new.rank):
+            discard_from(self._queues, (old.tenant, old.rank), old.key)
 
     def remove(self, entry: Entry) -> None:
-        self._subtract_size(entry)
-        self._dequeue(entry)
-
-    def _subtract_size(self, entry: Entry) -> None:
-        tenant = tenant_of(entry.account)
-        self._bytes_by_tenant[tenant] -= entry.size
-        if not self._bytes_by_tenant[tenant]:
-            del self._bytes_by_tenant[tenant]
-
-    def _dequeue(self, entry: Entry) -> None:
-        tenant_and_rank = _tenant_and_rank(entry)
-        queue = self._queues[tenant_and_rank]
-        del queue[entry.key]
-        if not queue:
-            del self._queues[tenant_and_rank]
-
-
-def _tenant_and_rank(entry: Entry) -> tuple[str, Rank]:
-    return tenant_of(entry.account), entry.rank
+        add_count(self._bytes_by_tenant, entry.tenant, -entry.size)
+        discard_from(self._queues, (entry.tenant, entry.rank), entry.key)
 
 
 def _needs_saving(entry: Entry, before: Entry | None) -> bool:
