@@ -100,7 +100,8 @@ class XdsCache:
         async for body in cooperatively(bodies):
             name = _name_of(kind, body)
             key = _key_of(token_key, namespace, name)
-            resources = self._resources_of(key)
+            entry = self._cache.get(key)
+            resources = {} if entry is None else _decode(entry.body)
             if not resources and kind != LDS:
                 # Only a listener starts an entry. A gRPC client requests the listener first, so
                 # this skips the resources of other kinds of clients.
@@ -117,12 +118,10 @@ class XdsCache:
                 continue  # The entry was not stored, for example because it is too large.
             if not uses_default_token:
                 self._cache.tokens[token_key] = request.token  # ``refresh`` needs the token.
-            self._follow(key, followed)
 
-    def _follow(self, key: Key, followed: set[Key]) -> None:
-        if key not in followed and len(followed) < FOLLOWED_MAX:
-            followed.add(key)
-            self._followers[key] += 1
+            if key not in followed and len(followed) < FOLLOWED_MAX:
+                followed.add(key)
+                self._followers[key] += 1
 
     def unfollow(self, followed: set[Key]) -> None:
         """Record that the stream that followed these entries has ended."""
@@ -225,10 +224,6 @@ class XdsCache:
         )
         if key != old.key:
             self._cache.drop(old.key)
-
-    def _resources_of(self, key: Key) -> Resources:
-        entry = self._cache.get(key)
-        return {} if entry is None else _decode(entry.body)
 
     def _store(
         self,

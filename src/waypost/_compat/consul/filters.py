@@ -215,7 +215,8 @@ class _Parser:
             raise _filter_error(f"The filter is nested more than {DEPTH_MAX} levels deep.")
 
         if self._take_word("not"):
-            return _negated(self._one(depth + 1))
+            negated = self._one(depth + 1)
+            return lambda datum: not negated(datum)
         if self._take_mark("("):
             test = self.either(depth + 1)
             if not self._take_mark(")"):
@@ -330,10 +331,6 @@ def _values_at(datum: Any, path: tuple[str, ...]) -> list[Any]:
             ]
         values = reached
     return values
-
-
-def _negated(test: Test) -> Test:
-    return lambda datum: not test(datum)
 
 
 def _any_at(path: tuple[str, ...], test: _ValueTest, is_negated: bool) -> Test:

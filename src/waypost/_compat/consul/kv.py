@@ -16,6 +16,7 @@ import msgspec
 
 from waypost._base.protocol.access.key_names import short_key
 from waypost._base.protocol.native.commands import DropKey, PutKey
+from waypost._compat.consul.bodies import UINT64_MAX
 from waypost._compat.consul.call import Call, encode_array
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.query import ConsulQuery
@@ -25,11 +26,9 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.runtime.chunking import CHUNK_BYTES
 from waypost.errors import UnknownLockSession
-from waypost.model import Revision
 from waypost.model._limits import VALUE_BYTES_MAX
 
 _NUMBER: Final = re.compile(r"[0-9]{1,20}")
-_UINT64_MAX: Final = 2**64 - 1  # The largest value that Consul accepts for `flags` and `cas`.
 _NO_CAS: Final = -1  # The `cas` of a write that does not depend on the key's revision.
 _LAST_CHARACTER: Final = "\U0010ffff"
 _key_of_pair: Final = attrgetter("key")
@@ -74,7 +73,7 @@ async def get(call: Call) -> Response:
     index = await call.read(KeyTopic(call.reads, key))
     pair = call.reads.catalog.keys.find(key)
     if pair is None:
-        return _missing(call, index)
+        return BufferedResponse.of(b"", 404, b"", call.headers(index))
 
     if "raw" in query:
         safe = [(b"x-content-type-options", b"nosniff"), (b"content-security-policy", b"sandbox")]
@@ -136,10 +135,6 @@ def _key_of(call: Call) -> str:
     return call.full_key(call.rest)
 
 
-def _missing(call: Call, index: Revision) -> BufferedResponse:
-    return BufferedResponse.of(b"", 404, b"", call.headers(index))
-
-
 async def _pair(call: Call) -> list[bytes]:
     pair = call.reads.catalog.keys.find(_key_of(call))
     return await encode_array([] if pair is None else [pair_view(pair)])
@@ -182,6 +177,6 @@ def _number(query: ConsulQuery, name: str, default: int) -> int:
     if name not in query:
         return default
     text = query.one(name)
-    if not _NUMBER.fullmatch(text) or int(text) > _UINT64_MAX:
+    if not _NUMBER.fullmatch(text) or int(text) > UINT64_MAX:
         raise ConsulError(400, f'strconv.ParseUint: parsing "{text[:80]}": invalid syntax')
     return int(text)

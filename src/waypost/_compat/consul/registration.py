@@ -55,11 +55,10 @@ def choose_instance_id(
     existing = records.get(service_id)
     if existing is None:
         return service_id if prefers_plain_id else qualified
-    return service_id if _is_same_service(existing.instance, service_id, node) else qualified
 
-
-def _is_same_service(instance: Instance, service_id: str, node: str) -> bool:
-    return node_of(instance) == node and service_id_of(instance) == service_id
+    instance = existing.instance
+    is_same_service = node_of(instance) == node and service_id_of(instance) == service_id
+    return service_id if is_same_service else qualified
 
 
 def remove_same_id(catalog: CatalogReader, node: str, want: WantedService) -> list[Command]:

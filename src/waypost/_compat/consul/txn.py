@@ -338,7 +338,8 @@ async def transact(call: Call) -> BufferedResponse:
     await call.wait_until_applied(revision)
 
     if done.missed:
-        return _conflict(call, _errors(steps, done))
+        errors = [_Error(number, _error_of(steps[number], miss)) for number, miss in done.missed]
+        return _conflict(call, errors)
     response = _TxnResponse(results=_results(call, done), errors=None)
     return call.reply(response, max(index, revision)) if is_reading else call.plain(response)
 
@@ -439,10 +440,6 @@ def _value(step: _Kv) -> bytes:
 
 def _conflict(call: Call, errors: list[_Error]) -> BufferedResponse:
     return call.plain(_TxnResponse(results=None, errors=errors), 409)
-
-
-def _errors(steps: list[_Step], done: Transacted) -> list[_Error]:
-    return [_Error(number, _error_of(steps[number], miss)) for number, miss in done.missed]
 
 
 def _error_of(step: _Step, miss: Miss) -> str:
