@@ -21,6 +21,8 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final
 
+import msgspec
+
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.query import FALSE, TRUE, ConsulQuery
 
@@ -148,12 +150,9 @@ def parse(expression: str, fields: Mapping[str, Any]) -> Test:
     return test
 
 
-class _Token:
-    __slots__ = ("kind", "text")
-
-    def __init__(self, kind: str, text: str) -> None:
-        self.kind = kind
-        self.text = text
+class _Token(msgspec.Struct, eq=False):
+    kind: str
+    text: str
 
 
 def _tokens(expression: str) -> list[_Token]:

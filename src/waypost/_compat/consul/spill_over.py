@@ -62,57 +62,46 @@ def _expire(cached: TimedIndexes) -> None:
         asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
 
 
-class SpillTopic:
-    """A topic for the instances that a service name resolves to, at any site.
+class SpillTopic(msgspec.Struct, eq=False):
+    """A topic for the instances that a service name resolves to, at any site."""
 
-    ``here`` is the topic for the local instances, and ``since`` is the index that the client sent.
-    """
-
-    def __init__(
-        self,
-        reads: ReadView,
-        timed_indexes: TimedIndexes,
-        name: ServiceName,
-        here: Topic,
-        since: Revision,
-    ) -> None:
-        self._reads = reads
-        self._timed_indexes = timed_indexes
-        self._name = name
-        self._here = here
-        self._since = since
+    reads: ReadView
+    timed_indexes: TimedIndexes
+    name: ServiceName
+    here: Topic  # The topic for the local instances.
+    since: Revision  # The index that the client sent.
 
     def _is_timed(self) -> bool:
         """Return True if the service needs a timed index, or the client or this node has one."""
-        uses_other_sites = not self._reads.locate(self._name).is_plain
-        return uses_other_sites or self._since >= TIMED or self._name in self._timed_indexes
+        uses_other_sites = not self.reads.locate(self.name).is_plain
+        return uses_other_sites or self.since >= TIMED or self.name in self.timed_indexes
 
     def index(self) -> Revision:
         if not self._is_timed():
-            return self._here.index()
+            return self.here.index()
 
         index = self._timed_index()
         checksum = _checksum_in(index)
-        if self._since >= TIMED and _checksum_in(self._since) == checksum:
+        if self.since >= TIMED and _checksum_in(self.since) == checksum:
             # The client is up to date. Its index may still contain a different timestamp, assigned
             # by another node, so return that index unchanged.
-            return self._since
+            return self.since
 
         # The client's index may be from a node whose clock is ahead. Stay above it, but keep this
         # node's checksum.
-        return _next_index(checksum, at_least=max(index, self._since))
+        return _next_index(checksum, at_least=max(index, self.since))
 
     def _timed_index(self) -> Revision:
         """Return this node's index for the service, and advance it if the data has changed."""
-        location = self._reads.locate(self._name)
-        checks_revision = self._reads.catalog.checks.revision_of(location.service)
+        location = self.reads.locate(self.name)
+        checks_revision = self.reads.catalog.checks.revision_of(location.service)
         version = (location.version, checks_revision) if location.instances else None
 
-        last = self._timed_indexes.get(self._name, _NEVER_HAD_INSTANCES)
+        last = self.timed_indexes.get(self.name, _NEVER_HAD_INSTANCES)
         index = last.index
         if version != last.version:
             # Responses also show the checks, which the checksum of the instances does not cover.
-            checksum = (self._reads.checksum(self._name) + checks_revision) % _CHECKSUMS
+            checksum = (self.reads.checksum(self.name) + checks_revision) % _CHECKSUMS
             has_gained_instances = last.version is None
             if has_gained_instances or checksum != _checksum_in(index):
                 index_of_now = int(time.time()) * _CHECKSUMS
@@ -123,21 +112,21 @@ class SpillTopic:
         return index
 
     def _remember(self, index: Revision, version: _DataVersion | None) -> None:
-        cached = self._timed_indexes
+        cached = self.timed_indexes
         now_s = time.monotonic()
         if not cached:  # The timer runs only while the cache has entries.
             asyncio.get_running_loop().call_later(UNUSED_S, _expire, cached)
-        cached[self._name] = _CachedIndex(index, version, now_s)
-        cached.move_to_end(self._name)
+        cached[self.name] = _CachedIndex(index, version, now_s)
+        cached.move_to_end(self.name)
         if len(cached) > _CACHE_MAX:
             cached.popitem(last=False)
 
     def has_changed(self, since: Revision) -> bool:
-        return self.index() > since if self._is_timed() else self._here.has_changed(since)
+        return self.index() > since if self._is_timed() else self.here.has_changed(since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        stop_here = self._here.watch(wake)
-        stop = wake_on_change(self._reads.across_sites(), self._name, wake)
+        stop_here = self.here.watch(wake)
+        stop = wake_on_change(self.reads.across_sites(), self.name, wake)
 
         def end() -> None:
             stop_here()

@@ -264,26 +264,23 @@ class ServiceTopics:
                 wake()
 
 
-class ServiceTopic:
+class ServiceTopic(msgspec.Struct, eq=False):
     """A topic for one service's instances, their checks and the checks of their nodes."""
 
-    __slots__ = ("_name", "_reads", "_services")
-
-    def __init__(self, services: ServiceTopics, reads: ReadView, name: ServiceName) -> None:
-        self._services = services
-        self._reads = reads
-        self._name = name
+    services: ServiceTopics
+    reads: ReadView
+    name: ServiceName
 
     def index(self) -> Revision:
         """Return the revision of the service's last change. See ``service_index``."""
-        return service_index(self._reads.catalog, self._name)
+        return service_index(self.reads.catalog, self.name)
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if the service changed, or may have been removed, after ``since``."""
-        catalog = self._reads.catalog
-        if catalog.service(self._name) is not None:
-            return service_index(catalog, self._name) > since
-        return catalog.may_have_changed(self._name, since)
+        catalog = self.reads.catalog
+        if catalog.service(self.name) is not None:
+            return service_index(catalog, self.name) > since
+        return catalog.may_have_changed(self.name, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever the service changes. Return a function that cancels the watch.
@@ -292,8 +289,8 @@ class ServiceTopic:
         until all watchers have confirmed the change or ended. This watcher ends when the woken
         query runs, so a drain waits for that.
         """
-        stop = wake_on_change(self._reads, self._name, wake, delays_drains=True)
-        unwatch = self._services.watch_checks(self._name, wake)
+        stop = wake_on_change(self.reads, self.name, wake, delays_drains=True)
+        unwatch = self.services.watch_checks(self.name, wake)
 
         def end() -> None:
             stop()
@@ -344,41 +341,38 @@ class _WakingReader:
 # Topics for keys, lock sessions and events
 
 
-class KeyTopic:
+class KeyTopic(msgspec.Struct, eq=False):
     """The topic that a blocking query for a single key waits on.
 
     As in Consul, the index of a missing key is the index of the whole key store. Creating the key
     then produces a higher index, and a query with a lower index returns immediately.
     """
 
-    __slots__ = ("_key", "_reads", "_was_woken")
-
-    def __init__(self, reads: ReadView, key: str) -> None:
-        self._reads = reads
-        self._key = key
-        self._was_woken = False  # True once the watch has reported a change to the key.
+    reads: ReadView
+    key: str
+    was_woken: bool = False  # True once the watch has reported a change to the key.
 
     def index(self) -> Revision:
         """Return the key's revision, or the key store's revision if the key does not exist."""
-        pair = self._reads.catalog.keys.find(self._key)
-        return self._reads.catalog.keys.revision if pair is None else pair.revision
+        pair = self.reads.catalog.keys.find(self.key)
+        return self.reads.catalog.keys.revision if pair is None else pair.revision
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if the key was set or deleted after ``since``.
 
         If the key does not exist, return True if any key was changed after ``since``.
         """
-        return self._was_woken or self.index() > since
+        return self.was_woken or self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         def woken() -> None:
-            self._was_woken = True
+            self.was_woken = True
             wake()
 
-        return self._reads.key_waits.on_key(self._key, woken)
+        return self.reads.key_waits.on_key(self.key, woken)
 
 
-class PrefixTopic:
+class PrefixTopic(msgspec.Struct, eq=False):
     """A topic for all keys with a given prefix.
 
     A prefix without any keys is a special case. As in Consul, its index is the index of the whole
@@ -387,24 +381,21 @@ class PrefixTopic:
     prefix while another of their prefixes changes.
     """
 
-    __slots__ = ("_prefix", "_reads", "_was_woken")
-
-    def __init__(self, reads: ReadView, prefix: str) -> None:
-        self._reads = reads
-        self._prefix = prefix
-        # True once the watch has seen a change, so that `has_changed` can skip its scan.
-        self._was_woken = False
+    reads: ReadView
+    prefix: str
+    # True once the watch has seen a change, so that `has_changed` can skip its scan.
+    was_woken: bool = False
 
     def index(self) -> Revision:
         """Return the revision of the last change under the prefix.
 
         If no key has the prefix, return the revision of the whole key store.
         """
-        return self._reads.catalog.keys.revision_under(self._prefix)
+        return self.reads.catalog.keys.revision_under(self.prefix)
 
     def has_changed(self, since: Revision) -> bool:
         """Return True if a key under the prefix was set or deleted after ``since``."""
-        return self._was_woken or self._reads.catalog.keys.has_changed_under(self._prefix, since)
+        return self.was_woken or self.reads.catalog.keys.has_changed_under(self.prefix, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever a key under the prefix changes.
@@ -414,50 +405,43 @@ class PrefixTopic:
         """
 
         def woken() -> None:
-            self._was_woken = True
+            self.was_woken = True
             wake()
 
-        watched = self._reads.catalog.keys.nearest(self._prefix)
-        namespace_root = full_key("", namespace_of(self._prefix))
+        watched = self.reads.catalog.keys.nearest(self.prefix)
+        namespace_root = full_key("", namespace_of(self.prefix))
         if len(watched) < len(namespace_root):
             watched = namespace_root  # A shorter prefix would cover other namespaces too.
-        return self._reads.key_waits.on_prefix(watched, woken)
+        return self.reads.key_waits.on_prefix(watched, woken)
 
 
-class LockSessionsTopic:
-    __slots__ = ("_reads",)
-
-    def __init__(self, reads: ReadView) -> None:
-        self._reads = reads
+class LockSessionsTopic(msgspec.Struct, eq=False):
+    reads: ReadView
 
     def index(self) -> Revision:
         """Return the revision at which a lock session was last created or destroyed."""
-        return self._reads.catalog.lock_sessions.revision
+        return self.reads.catalog.lock_sessions.revision
 
     def has_changed(self, since: Revision) -> bool:
         return self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        return self._reads.key_waits.on_lock_sessions(wake)
+        return self.reads.key_waits.on_lock_sessions(wake)
 
 
-class EventsTopic:
+class EventsTopic(msgspec.Struct, eq=False):
     """A topic for the recent events of a namespace, optionally restricted to one event name."""
 
-    __slots__ = ("_name", "_reads")
-
-    def __init__(self, reads: ReadView, name: str) -> None:
-        self._reads = reads
-        # The full name of an event, or the root of a namespace to select all of its events.
-        self._name = name
+    reads: ReadView
+    name: str  # An event's full name, or the root of a namespace to select all of its events.
 
     def matches(self, event: UserEvent) -> bool:
         namespace_root = full_key("", namespace_of(event.name))
-        return self._name in (event.name, namespace_root)
+        return self.name in (event.name, namespace_root)
 
     def index(self) -> Revision:
         """Return the revision of the last matching event, or of the last event if none matches."""
-        events = self._reads.catalog.events.latest
+        events = self.reads.catalog.events.latest
         for event in reversed(events):
             if self.matches(event):
                 return event.revision
@@ -469,10 +453,10 @@ class EventsTopic:
         Only recent events are retained. If an event fired after ``since`` may already have been
         discarded, assume that it matched.
         """
-        events = self._reads.catalog.events.latest
+        events = self.reads.catalog.events.latest
         if len(events) == events.maxlen and events[0].revision > since:
             return True
         return any(event.revision > since and self.matches(event) for event in events)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        return self._reads.key_waits.on_events(wake)
+        return self.reads.key_waits.on_events(wake)

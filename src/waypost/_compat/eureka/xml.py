@@ -16,6 +16,8 @@ import re
 from typing import Final
 from xml.parsers import expat
 
+import msgspec
+
 from waypost._compat.eureka.bodies import CLASS, EMPTY_MAP, Fields
 from waypost.errors import Invalid
 
@@ -107,14 +109,11 @@ def _unescape_char(code: re.Match[str]) -> str:
 # Decoding
 
 
-class _OpenElement:
-    __slots__ = ("attributes", "fields", "name", "text")
-
-    def __init__(self, name: str, attributes: Fields) -> None:
-        self.name = name
-        self.attributes = attributes
-        self.fields: Fields = {}
-        self.text = ""
+class _OpenElement(msgspec.Struct, eq=False):
+    name: str
+    attributes: Fields
+    fields: Fields = {}
+    text: str = ""
 
 
 class _Reader:
