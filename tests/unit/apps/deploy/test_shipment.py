@@ -320,6 +320,22 @@ def test_values_of_half_a_deploy_are_never_undone_silently(
     team.ship("c", text)
 
 
+def test_program_that_a_rollback_restores_gets_the_saved_value_unchanged(team: Team) -> None:
+    text = IN_ORDER.replace("$PASSWORD", "${P:-none}")
+    team.ship("a", text + worker("mail", "m1", **{"env.P": "${P:-none}"}))
+    with_mail = _current(team)
+    team.ship("b", text)
+    team.write("c", text)
+    team.fail("web")
+    assert not team.deploy(r"P='back\slash ${braces}'")
+    team.fleet.modes = {}
+
+    assert team.deploy(rollback=True, to=with_mail), team.fleet.output
+
+    assert "slash" in _in_use(team.fleet.m1, "api")
+    assert _in_use(team.fleet.m1, "mail") == _in_use(team.fleet.m1, "api")
+
+
 def test_value_that_only_a_job_has_got_needs_the_file_too(team: Team) -> None:
     text = API + job("migrate", **{"env.P": "$PASSWORD"})
     team.ship("a", text, SECRETS)

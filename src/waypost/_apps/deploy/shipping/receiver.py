@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from waypost._apps.deploy import systemd_host
+from waypost._apps.deploy.messages import AcceptedVersion
 from waypost._apps.deploy.on_machine import registry_client
 from waypost._apps.deploy.on_machine.machine import TOKEN_FILE, VERSION_KEY_PURPOSE, Machine
 from waypost._apps.deploy.on_machine.unit_files import UnitFiles
@@ -28,7 +29,8 @@ from waypost._apps.file.env_file import read_env_file
 from waypost._apps.file.files import DEFAULT_FILE, Configuration, configuration_in
 from waypost._apps.file.programs import Shipped
 from waypost._apps.file.release_keys import BUILD_VARIABLES
-from waypost._apps.file.variables import SHIPPED_ENV_FILE, env_file_name, expanded
+from waypost._apps.file.saved_variables import read_saved
+from waypost._apps.file.variables import SHIPPED_ENV_FILE, Environment, env_file_name, expanded
 from waypost._base.net.operator_socket import find_operator_connection_string
 from waypost._base.os.files import sync_to_disk
 from waypost._base.protocol.native.applications import (
@@ -287,14 +289,20 @@ class Receiver(Machine):
         names = set[str]()
         values = dict[str, str]()
         for name, accepted in UnitFiles(self._root, self._source).accepted().items():
-            file = Path(accepted.folder, env_file_name(environment_of(self._source)))
-            if is_shipped(accepted.folder) or not file.is_file():
-                file = self._state.saved_file(name, accepted.version, "env")
             with suppress(Invalid):
-                variables = read_env_file(file, {})
+                variables = self._variables_of(name, accepted)
                 names.update(variables)
                 values.update(variables)
         return Share(values, frozenset(names))
+
+    def _variables_of(self, name: str, accepted: AcceptedVersion) -> Environment:
+        """Return the ``.env`` in a program's folder, or else the variables that were saved."""
+        env_file = Path(accepted.folder, env_file_name(environment_of(self._source)))
+        if not is_shipped(accepted.folder) and env_file.is_file():
+            return read_env_file(env_file, {})
+
+        saved = self._state.saved_file(name, accepted.version, "env")
+        return read_saved(saved, {}) if saved.exists() else {}
 
     def _running_values(self, in_force: str) -> tuple[dict[str, dict[str, str]], list[str]]:
         """Return each program's own variables, and those that differ from the application's."""
