@@ -16,6 +16,7 @@ lazy import pwd
 
 import msgspec
 
+from waypost._base.os.files import sync_to_disk
 from waypost.errors import Rejected
 
 SYSTEMD_MIN: Final = 247  # The first version with `LoadCredential`.
@@ -107,7 +108,7 @@ def write_file(path: Path, text: str | bytes, mode: int = 0o644, group: str | No
     finally:
         Path(temporary).unlink(missing_ok=True)
 
-    _sync_directory(path.parent)
+    sync_to_disk(path.parent)
     return True
 
 
@@ -115,14 +116,6 @@ def delete_tree(folder: Path, *, check: bool = True) -> None:
     """Delete a folder, without following a link or entering another file system."""
     # Unlike shutil.rmtree, rm copes with any depth.
     run("rm", "-rf", "--one-file-system", "--", str(folder), check=check)
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def comment_of(name: str) -> str | None:

@@ -142,7 +142,11 @@ def _with_inherited_runs(record: ApplicationRecord, fleet: Fleet, job: str) -> A
     for machine in doubtful:
         is_settled = machine in succeeded_on if is_on_several else bool(succeeded_on)
         if not is_settled:
-            raise _unknown_run(job, machine, key, has_version=bool(spec.version))
+            fix = "give it a new version" if spec.version else "copy the release into a new folder"
+            raise Rejected(
+                f"{machine}: An earlier build of Waypost may or may not have run {job} for {key}. "
+                f"To run the job, {fix}. To skip it, remove it from this release's file."
+            )
     return record
 
 
@@ -170,11 +174,3 @@ def _has_run(
     if has_label and (survey.is_folder_old or not is_for_folder):
         return None
     return None if job in inheritance.overwritten and survey.is_folder_old else False
-
-
-def _unknown_run(job: str, machine: str, key: str, *, has_version: bool) -> Rejected:
-    fix = "give it a new version" if has_version else "copy the release into a new folder"
-    return Rejected(
-        f"{machine}: An earlier build of Waypost may or may not have run {job} for {key}. To run "
-        f"the job, {fix}. To skip it, remove it from this release's file."
-    )

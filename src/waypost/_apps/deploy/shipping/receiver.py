@@ -72,6 +72,7 @@ class Receiver(Machine):
 
     releases: Releases
     _state: MachineState
+    _files: UnitFiles
     _shares: StoredShares
     _configuration: Configuration
     _share: Share
@@ -93,6 +94,7 @@ class Receiver(Machine):
         self._source = source
         self._state = MachineState(self._root, source)
         self._state.inheritance()  # This refuses the files of a later format.
+        self._files = UnitFiles(self._root, source)
         self._shares = StoredShares(self._state.directory)
         self.releases = Releases(self._root, source)
         return self._name
@@ -118,7 +120,7 @@ class Receiver(Machine):
     def accepted_releases(self, latest_deploy: int) -> list[str]:
         """Return the folders that may be accepted, although a record does not say so."""
         # A machine without a node has no copy, but its programs show that a deploy was missed.
-        for name, accepted in UnitFiles(self._root, self._source).accepted().items():
+        for name, accepted in self._files.accepted().items():
             confirmation = self._state.confirmation(name, accepted.version)
             if confirmation and confirmation.deploy > latest_deploy:
                 return self.releases.folders()
@@ -286,9 +288,9 @@ class Receiver(Machine):
 
     def _share_in_use(self) -> Share:
         """Return the variables that the programs have from a ``.env``, or from a failed deploy."""
-        names = set[str]()
+        names = set[str]()  # Includes the names whose values are invalid.
         values = dict[str, str]()
-        for name, accepted in UnitFiles(self._root, self._source).accepted().items():
+        for name, accepted in self._files.accepted().items():
             with suppress(Invalid):
                 variables = self._variables_of(name, accepted)
                 names.update(variables)
@@ -310,12 +312,12 @@ class Receiver(Machine):
         kept = dict[str, dict[str, str]]()
         differences = list[str]()
 
-        for name, accepted in UnitFiles(self._root, self._source).accepted().items():
+        for name, accepted in self._files.accepted().items():
             file = self._state.saved_file(name, accepted.version, "env")
+            if not file.exists():
+                continue
             # A one-time job does not run again for new variables, so its values may be older.
-            if not file.exists() or (
-                accepted.runs_once and not self._shares.predates(in_force, file)
-            ):
+            if accepted.runs_once and not self._shares.predates(in_force, file):
                 continue
 
             own = variables_in_use(self._state, name, accepted.version)

@@ -10,7 +10,6 @@ longer accept. ``Entrance.connections`` holds three kinds of connection:
 
 import asyncio
 import socket
-import ssl
 from collections.abc import Collection
 from functools import partial
 from time import monotonic
@@ -119,7 +118,7 @@ class InboundProxy:
         self._entrance.context = context
 
         old_issuers = self._entrance.issuers
-        self._entrance.issuers = _issuers_of(context)
+        self._entrance.issuers = {issuer["subject"] for issuer in context.get_ca_certs()}
         self._close_unwanted(distrusted=old_issuers - self._entrance.issuers)
 
     def _on_admission(self) -> None:
@@ -190,7 +189,3 @@ def _is_outdated_spare(connection: Connection) -> bool:
     if not isinstance(connection, FromOutboundProxy):
         return False
     return connection.is_spare and not connection.is_reusable
-
-
-def _issuers_of(context: ssl.SSLContext) -> set[object]:
-    return {certificate["subject"] for certificate in context.get_ca_certs()}
