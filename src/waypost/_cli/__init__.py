@@ -11,7 +11,7 @@ A command's module is named after the command, and a larger command has a folder
 4. An error becomes one line on stderr, and a code from ``exits``.
 
 Every start pays for its imports. ``main`` therefore imports no command, and a command imports heavy
-modules (asyncio, rich, the server) inside the functions that need them.
+modules (asyncio, rich, the server) lazily.
 
 The docstring of a command is its ``--help``, and its section in docs/reference/cli.md.
 """

@@ -9,9 +9,8 @@ import secrets
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from enum import Enum, auto
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Self
 
 import click
 import msgspec
@@ -29,7 +28,7 @@ from waypost._base.protocol.access.identities import (
 )
 from waypost._base.protocol.native.admin_wire import AccessRequest, AccessState, IdentityView
 from waypost._base.user_files import read_user_file
-from waypost._cli import exits, output
+from waypost._cli import output
 from waypost._cli.client_commands import run
 from waypost._cli.options import (
     anyway_option,
@@ -138,18 +137,38 @@ _token_only = click.option(
 _token_options = with_options(_token_file, output_option, _token_only)
 
 
-class _TokenOrigin(Enum):
-    """Where the token of an identity comes from in ``waypost allow``."""
+class _Token(msgspec.Struct, frozen=True):
+    """A token, and how the user wants to receive it."""
 
-    GENERATED = auto()  # So the user does not know it yet.
-    SUPPLIED = auto()  # With --token-file.
-    KEPT = auto()  # The identity exists and keeps its tokens, which cannot be retrieved.
-    NO_TOKEN = auto()  # A special identity, such as "anyone".
+    text: str = ""  # Empty for a special identity, such as "anyone".
+    is_generated: bool = False  # Otherwise, the user has passed it with --token-file.
+    file: Path | None = None  # From --output.
+    is_bare: bool = False  # From --token-only.
 
+    def __repr__(self) -> str:
+        return "_Token(...)"  # The text is a secret.
 
-class _Delivery(msgspec.Struct, frozen=True):
-    file: Path | None
-    is_token_only: bool
+    @classmethod
+    def from_options(cls, token_file: Path | None, file: Path | None, token_only: bool) -> Self:
+        if token_file is None:
+            text = token_of(secrets.token_bytes(SECRET_BYTES))
+        else:
+            text = read_user_file(token_file).strip()
+            validate_token(text)
+        return cls(text, is_generated=token_file is None, file=file, is_bare=token_only)
+
+    def deliver(self, name: str, server: str, state: AccessState) -> None:
+        """Output the bare token, or else its connection string as a variable assignment.
+
+        Pipes and files get the same format as terminals, so it works as an environment file.
+        """
+        if self.is_bare:
+            deliver(self.text, self.file, {"name": name, "token": self.text})
+            return
+
+        namespaces = {view.name: view.grants.namespace for view in state.identities}
+        text = connection_string_for(self.text, server, state, namespaces.get(name, ""))
+        deliver(f"WAYPOST={text}", self.file, {"name": name, "waypost": text})
 
 
 @click.command()
@@ -202,11 +221,9 @@ def allow(
     expires: float | None,
     add: bool,
     replace: bool,
-    token_file: Path | None,
-    file: Path | None,
-    token_only: bool,
     anyway: bool,
     server: str,
+    **token_options: Any,
 ) -> int | None:
     """Create the identity NAME and print its connection string, for use in $WAYPOST.
 
@@ -238,26 +255,14 @@ def allow(
         return run(_add(server, name, grants), f"change the identity {name}", server)
 
     grants = _with_default_grants(grants, name, no_register=no_register)
-
-    if name in WITHOUT_TOKEN:
-        token = ""
-        origin = _TokenOrigin.NO_TOKEN
-    else:
-        token = _token_from(token_file)
-        origin = _TokenOrigin.GENERATED if token_file is None else _TokenOrigin.SUPPLIED
-
-    sha256 = sha256_of(token) if token else b""
+    token = _Token() if name in WITHOUT_TOKEN else _Token.from_options(**token_options)
+    sha256 = sha256_of(token.text) if token.text else b""
     lifetime_ms = round((expires or 0) * 1000)  # With 0, the token never expires.
     request = AccessRequest(
         "allow", name, grants=grants, sha256=sha256, ms=lifetime_ms, replaces=replace, anyway=anyway
     )
-
-    delivery = _Delivery(file=file, is_token_only=token_only)
-    return run(
-        _allow(server, request, token, origin, delivery),
-        f"{'change' if replace else 'create'} the identity {name}",
-        server,
-    )
+    verb = "change" if replace else "create"
+    return run(_allow(server, request, token), f"{verb} the identity {name}", server)
 
 
 @click.command("identities")
@@ -282,15 +287,7 @@ def list_identities(server: str) -> int | None:
 @anyway_option
 @server_option
 @json_option
-def rotate(
-    name: str,
-    old: float,
-    token_file: Path | None,
-    file: Path | None,
-    token_only: bool,
-    anyway: bool,
-    server: str,
-) -> int | None:
+def rotate(name: str, old: float, anyway: bool, server: str, **token_options: Any) -> int | None:
     """Issue and print a new token for the identity NAME. Its instances stay registered.
 
     If the identity has a lifetime from 'waypost allow --expires', the new token gets that lifetime
@@ -300,17 +297,14 @@ def rotate(
     you pass '--old 0s'. That option also invalidates the tokens of other identities that NAME has
     obtained with its --deploy grant.
     """
-    if file is None:
+    token = _Token.from_options(**token_options)
+    if token.file is None:
         make_private(sys.stdout)
 
-    token = _token_from(token_file)
     request = AccessRequest(
-        "rotate", name, sha256=sha256_of(token), ms=round(old * 1000), anyway=anyway
+        "rotate", name, sha256=sha256_of(token.text), ms=round(old * 1000), anyway=anyway
     )
-
-    delivery = _Delivery(file=file, is_token_only=token_only)
-    work = _rotate(server, request, token, delivery, is_generated=token_file is None)
-    return run(work, f"rotate the token of {name}", server)
+    return run(_rotate(server, request, token), f"rotate the token of {name}", server)
 
 
 @click.command()
@@ -321,15 +315,6 @@ def rotate(
 def revoke(name: str, yes: bool, server: str) -> int | None:
     """Revoke the identity NAME, disconnect its clients and deregister their instances."""
     return run(_revoke(server, name, confirm=not yes), f"revoke {name}", server)
-
-
-def _token_from(file: Path | None) -> str:
-    if file is None:
-        return token_of(secrets.token_bytes(SECRET_BYTES))
-
-    token = read_user_file(file).strip()
-    validate_token(token)
-    return token
 
 
 def _with_default_grants(grants: Grants, name: str, *, no_register: bool) -> Grants:
@@ -353,16 +338,21 @@ def _combined(grants: Grants, more: Grants) -> Grants:
     )
 
 
-async def _add(server: str, name: str, more: Grants) -> int:
+async def _find(server: str, name: str) -> IdentityView | None:
+    state = await request_access(server, AccessRequest("list", name))
+    return state.identities[0] if state.identities else None
+
+
+async def _add(server: str, name: str, more: Grants) -> None:
     """Add permissions to an existing identity, unless someone else changes it meanwhile."""
-    existing = (await request_access(server, AccessRequest("list", name))).identities
-    if not existing:
+    existing = await _find(server, name)
+    if existing is None:
         raise Rejected(
             f"The identity {name!r} does not exist. To create it, omit --add and list all of its "
             "permissions."
         )
 
-    before = existing[0].grants
+    before = existing.grants
     request = AccessRequest("allow", name, _combined(before, more), replaces=True, previous=before)
     state = await request_access(server, request)
     if state.warning:
@@ -374,51 +364,48 @@ async def _add(server: str, name: str, more: Grants) -> int:
         "allowed" if has_changed else "unchanged",
         name=name,
     )
-    return exits.OK
 
 
-async def _allow(
-    server: str, request: AccessRequest, token: str, origin: _TokenOrigin, delivery: _Delivery
-) -> int:
-    """Create or change an identity, and deliver its token if there is one to deliver.
+async def _allow(server: str, request: AccessRequest, token: _Token) -> None:
+    """Create or change an identity, and deliver its token if the user needs it."""
+    name = request.name
+    existing = await _find(server, name)
+    if existing and request.replaces:
+        require_namespace_option(existing.grants)
 
-    ``request`` has the hash of ``token``, which is "" for a special identity that has none.
-    """
-    existing = (await request_access(server, AccessRequest("list", request.name))).identities
-    if request.replaces and existing:
-        require_namespace_option(existing[0].grants)
-
-    if origin is _TokenOrigin.GENERATED and existing:
-        # Clients may be using the identity's tokens, so do not replace them with the generated one.
-        origin = _TokenOrigin.KEPT
+    # Clients may be using the identity's tokens, so a generated one must not replace them.
+    keeps_tokens = existing is not None and token.is_generated
+    if keeps_tokens:
         request = msgspec.structs.replace(request, sha256=b"")
-        if delivery.file is not None and not delivery.file.exists():
+        if token.file and not token.file.exists():
             raise Rejected(
                 "The identity already exists, and its token cannot be retrieved. Run 'waypost "
-                f"rotate {request.name} --output {delivery.file}' for a new one."
+                f"rotate {name} --output {token.file}' for a new one."
             )
 
     # A user who supplied the token has it already, so output it only on request.
-    is_requested = delivery.file is not None or delivery.is_token_only
-    has_output = origin is _TokenOrigin.GENERATED or (
-        origin is _TokenOrigin.SUPPLIED and is_requested
-    )
-    if has_output and delivery.file is None:
+    is_wanted = token.is_generated or token.file is not None or token.is_bare
+    delivers_token = is_wanted and not keeps_tokens
+    if delivers_token and token.file is None:
         make_private(sys.stdout)
 
     state = await request_access(server, request)
     if state.warning:
         warn(state.warning)
-    if existing and state.identities and _has_lost_expiry(existing[0], state.identities[0]):
-        warn(f"Identity {request.name} no longer expires. To change that, add --expires.")
+    if existing and state.identities and _has_lost_expiry(existing, state.identities[0]):
+        warn(f"Identity {name} no longer expires. To change that, add --expires.")
 
-    if has_output:
-        _deliver_token(request.name, token, server, state, delivery)
-        if delivery.file and output.is_for_people():
-            echo(f"Identity {request.name} may {grants_text(request.grants)}.")
+    if delivers_token:
+        token.deliver(name, server, state)
+        if token.file and output.is_for_people():
+            echo(f"Identity {name} may {grants_text(request.grants)}.")
+    elif keeps_tokens:
+        _report_kept_tokens(server, request, state, token.file)
+    elif token.text:  # The user has supplied it, so a placeholder will do.
+        example = connection_string_for("TOKEN", server, state, request.grants.namespace)
+        _report(server, request, state, f" Its clients connect with WAYPOST={example}")
     else:
-        _report_without_token(server, request, state, origin, delivery)
-    return exits.OK
+        _report(server, request, state)
 
 
 def _has_lost_expiry(before: IdentityView, after: IdentityView) -> bool:
@@ -428,62 +415,46 @@ def _has_lost_expiry(before: IdentityView, after: IdentityView) -> bool:
     return had_expiry and never_expires
 
 
-def _report_without_token(
-    server: str,
-    request: AccessRequest,
-    state: AccessState,
-    origin: _TokenOrigin,
-    delivery: _Delivery,
-) -> None:
+def _report(server: str, request: AccessRequest, state: AccessState, hint: str = "") -> None:
     """Print the result of ``waypost allow`` if it has no token to deliver."""
-    namespace = request.grants.namespace
-    if origin is _TokenOrigin.KEPT:
-        # --expires may have changed when the tokens expire, so "unchanged" could be wrong.
-        has_lifetime = bool(request.ms)
-        tokens = "keep their values" if has_lifetime else "are unchanged"
-        hint = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
-    elif origin is _TokenOrigin.SUPPLIED:
-        # The user already has the token, so print a placeholder in its place.
-        example = connection_string_for("TOKEN", server, state, namespace)
-        hint = f" Its clients connect with WAYPOST={example}"
-    else:
-        hint = ""
-
-    has_changed = bool(state.outcome)  # For this request, the outcome is 0 if nothing changed.
-    event = "allowed" if has_changed else "unchanged"
-    output.print_event(
-        f"Identity {request.name} is {event}.{hint}",
-        event,
-        name=request.name,
-        registry=connection_string_for("", server, state, namespace),
-    )
-
-    if origin is _TokenOrigin.KEPT:
-        if delivery.file is not None:
-            warn(f"Identity {request.name} already exists, so {delivery.file} is left unchanged.")
-        elif not output.is_for_people() and not is_json_chosen():
-            # The output may be going to a file that the user expects to hold a connection string.
-            warn(f"Identity {request.name} already exists, so its token is not printed.{hint}")
+    event = "allowed" if state.outcome else "unchanged"  # The outcome is 0 if nothing changed.
+    registry = connection_string_for("", server, state, request.grants.namespace)
+    text = f"Identity {request.name} is {event}.{hint}"
+    output.print_event(text, event, name=request.name, registry=registry)
 
 
-async def _rotate(
-    server: str, request: AccessRequest, token: str, delivery: _Delivery, *, is_generated: bool
-) -> int:
+def _report_kept_tokens(
+    server: str, request: AccessRequest, state: AccessState, file: Path | None
+) -> None:
+    # --expires may have changed when the tokens expire, so "unchanged" could be wrong.
+    tokens = "keep their values" if request.ms else "are unchanged"
+    hint = f" Its tokens {tokens}. Run 'waypost rotate {request.name}' for a new one."
+    _report(server, request, state, hint)
+
+    if file is not None:
+        warn(f"Identity {request.name} already exists, so {file} is left unchanged.")
+    elif not output.is_for_people() and not is_json_chosen():
+        # The output may be going to a file that the user expects to hold a connection string.
+        warn(f"Identity {request.name} already exists, so its token is not printed.{hint}")
+
+
+async def _rotate(server: str, request: AccessRequest, token: _Token) -> None:
     try:
         state = await request_access(server, request)
     except Unavailable, Unauthenticated:
         # An admin who invalidates their own token loses the connection, although the rotation has
         # succeeded. A generated token cannot be retrieved later, so test it, and deliver it if it
         # works.
-        confirmed = await _state_with(token, server, request.name) if is_generated else None
+        if not token.is_generated:
+            raise
+        confirmed = await _state_with(token.text, server, request.name)
         if confirmed is None:
             raise
         state = confirmed
 
-    _deliver_token(request.name, token, server, state, delivery)
+    token.deliver(request.name, server, state)
     if state.warning:
         warn(state.warning)
-    return exits.OK
 
 
 async def _state_with(token: str, server: str, name: str) -> AccessState | None:
@@ -497,7 +468,7 @@ async def _state_with(token: str, server: str, name: str) -> AccessState | None:
     return None
 
 
-async def _revoke(server: str, name: str, *, confirm: bool) -> int:
+async def _revoke(server: str, name: str, *, confirm: bool) -> None:
     state = await request_access(server, AccessRequest("list", name))
     count = sum(identity.instances for identity in state.identities)
     if confirm and count and sys.stdin.isatty():
@@ -512,10 +483,9 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> int:
         name=name,
         instances=deregistered,
     )
-    return exits.OK
 
 
-async def _list(server: str) -> int:
+async def _list(server: str) -> None:
     state = await request_access(server, AccessRequest("list"))
     if output.is_for_people():
         _print_state(state)
@@ -524,30 +494,12 @@ async def _list(server: str) -> int:
         for identity, view in zip(identities, state.identities, strict=True):
             identity["grants"] = msgspec.structs.asdict(view.grants)
         output.print_json({"enforced": state.is_enforced, "identities": identities})
-    return exits.OK
 
 
 def connection_string_for(token: str, server: str, state: AccessState, namespace: str = "") -> str:
     """Build a connection string from a token and the registry's advertised addresses."""
     addresses = state.addresses or parse_connection_string(server).addresses
     return connection_text(token, addresses, state.fingerprint, namespace)
-
-
-def _deliver_token(
-    name: str, token: str, server: str, state: AccessState, delivery: _Delivery
-) -> None:
-    """Output the connection string as a variable assignment, unless ``--json`` was passed.
-
-    Pipes and files get the same format as terminals, so the output works as an environment file.
-    """
-    namespace = next(
-        (identity.grants.namespace for identity in state.identities if identity.name == name), ""
-    )
-    text = connection_string_for(token, server, state, namespace)
-    if delivery.is_token_only:
-        deliver(token, delivery.file, {"name": name, "token": token})
-    else:
-        deliver(f"WAYPOST={text}", delivery.file, {"name": name, "waypost": text})
 
 
 def _print_state(state: AccessState) -> None:

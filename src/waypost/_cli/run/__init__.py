@@ -10,5 +10,5 @@ For ``waypost run orders -- CMD``:
 ``register`` takes only the last step, for a fixed address.
 
 Any time that passes before the program starts prolongs every restart. That is why ``provider`` and
-``one_off`` are modules of their own, and why many imports are inside the functions that need them.
+``one_off`` are modules of their own, and why many imports are lazy.
 """
