@@ -250,16 +250,11 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
 @click.pass_context
 def commands(context: click.Context) -> None:
     """Waypost is a service registry. You can start with any of its three parts."""
-    if context.invoked_subcommand not in _QUERIES:  # A query imports until it ends.
-        _resume_gc()  # Click calls this function after it has imported the subcommand.
-    warn_of_misspelled_variables()
-
-
-def _resume_gc() -> None:
-    """Enable the paused garbage collector, but exclude the imported objects from collections."""
-    if not gc.isenabled():
-        gc.freeze()
+    # Click calls this function after it has imported the subcommand. A query imports until it ends.
+    if context.invoked_subcommand not in _QUERIES and not gc.isenabled():
+        gc.freeze()  # Exclude the imported objects from collections.
         gc.enable()
+    warn_of_misspelled_variables()
 
 
 def main(command: click.Command = commands, name: str = "waypost") -> int:
@@ -279,7 +274,7 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
 
     if command is commands:
         # Importing a subcommand creates many objects and no garbage, so collections would only
-        # delay it. _resume_gc() enables them again.
+        # delay it. `commands` enables them again.
         gc.disable()
         is_completion = bool(os.environ.get("_WAYPOST_COMPLETE"))  # It needs only the options.
         if is_completion or not _QUERIES.isdisjoint(sys.argv[1:2]):

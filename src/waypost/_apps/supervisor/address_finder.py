@@ -327,7 +327,8 @@ class AddressFinder:
         """Return True if the chosen port is open for TCP or UDP, and remember the first test."""
         is_open = await accepts(chosen)
         if self._was_open_at_first is None:
-            self._was_open_at_first = is_open and _may_be_tcp(chosen)
+            # The port counts as closed if the kernel reports no listening TCP socket there.
+            self._was_open_at_first = is_open and not is_closed(chosen)
         return is_open
 
     def _hidden_socket(self, port: int) -> Found | None:
@@ -381,11 +382,6 @@ async def _forwarding_target(stated: Listening | None, scanned: Listening | None
     if scanned is not None and await accepts(scanned):
         return Found(scanned)
     return None
-
-
-def _may_be_tcp(address: Listening) -> bool:
-    """Return False if the kernel reports no listening TCP socket at an address."""
-    return not is_closed(address)
 
 
 async def _is_here(host: str) -> bool:

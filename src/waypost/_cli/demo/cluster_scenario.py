@@ -413,15 +413,12 @@ class _ClusterScenario:
     def _server(self) -> str:
         return ",".join(self._addresses[name] for name in self._members)
 
-    async def _fetch_status(self) -> ClusterState:
-        return await request_cluster(self._server, ClusterRequest("status"))
-
     async def _wait_for_leader(self, but: str = "") -> ClusterState:
         """Wait until a node other than ``but`` is the leader."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
-                state = await self._fetch_status()
+                state = await request_cluster(self._server, ClusterRequest("status"))
                 if state.leader and state.leader != but:
                     return state
             return None

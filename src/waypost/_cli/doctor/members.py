@@ -73,9 +73,10 @@ async def check_members(
         *(look(name, parse_addresses(address)[0], registry) for address, name in unasked.items())
     )
 
+    security = (finding for node in seen for finding in node.security)
     findings = [
         *map(_judge_one, seen),
-        *_security_findings(seen),
+        *dict.fromkeys(security),  # Several members may give the same finding.
         *judge_together(seen),
         *_check_coverage(seen),
     ]
@@ -99,11 +100,6 @@ def _other_members(seen: Sequence[Seen], known: set[str]) -> dict[str, str]:
             if member.address and member.address not in known:
                 names[member.address] = member.name
     return names
-
-
-def _security_findings(seen: Sequence[Seen]) -> list[Finding]:
-    findings = [finding for node in seen for finding in node.security]
-    return list(dict.fromkeys(findings))
 
 
 def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:

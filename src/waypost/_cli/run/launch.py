@@ -201,7 +201,10 @@ def _open_upstreams(
             upstreams += opened
 
     for upstream in upstreams:
-        _announce(upstream)
+        with suppress(OSError):
+            click.echo(announcement(upstream), err=True)
+        if upstream.warning:
+            warn(upstream.warning)
     return upstreams, local_addresses
 
 
@@ -229,10 +232,3 @@ def _pair_hosts_with_ports(
         port_variable = remaining.popleft() if is_variable and is_followed_by_port else None
         paired.append(_UpstreamArgument(text, port_variable))
     return paired
-
-
-def _announce(upstream: Upstream) -> None:
-    with suppress(OSError):
-        click.echo(announcement(upstream), err=True)
-    if upstream.warning:
-        warn(upstream.warning)
