@@ -1,4 +1,4 @@
-"""A forked child that waits for its arguments, variables and streams, and both ends of its channel.
+"""Passes arguments, variables and streams to a forked child that has been waiting for them.
 
 The parent holds a ``Standby``, and the child calls ``wait_for_order``.
 """
