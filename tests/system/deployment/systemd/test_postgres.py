@@ -82,7 +82,7 @@ def test_password_change_rollback_staging_and_pause(tmp_path: Path) -> None:
     [database] = re.findall(r"(?s)```toml\n(.*?)```", PAGE.section("Run PostgreSQL from the file"))
     recipe = PAGE.section("Give the callers their own user")
     job, keys = re.findall(r"(?s)```toml\n(.*?)```", recipe)
-    [drop] = re.findall(r"(?m)^waypost exec .*", recipe)
+    drop = Page("operate.md").command("waypost exec db-user")
     pausable = f'{database}replicas = "${{COUNT:-1}}"\n'
     script = PAGE.files["start-postgres"]
     files = {
