@@ -140,7 +140,7 @@ async def drain(
 
     The command waits for clients of the native protocol, /api/v1/watch and xDS. It cannot wait for
     clients that poll or cache, such as DNS, Prometheus, Consul, Eureka and Spring clients, so allow
-    extra time for those (see docs/how-to/rollouts.md).
+    extra time for those (see docs/how-to/drain.md).
 
     \b
     Exit codes: 0 success, 1 unknown instance or host,

@@ -18,7 +18,7 @@ def test_each_program_has_a_result(fleet: Fleet) -> None:
 
     assert fleet.output == [
         "migrate r1: done.",
-        "api r1: running, not judged. It is up.",
+        "api r1: running, not measured. It is up.",
         "report r1: scheduled.",
         "Folders in use: /srv/r1",
     ]
@@ -211,10 +211,10 @@ def test_result_says_why_a_version_had_no_canary(fleet: Fleet) -> None:
     fleet.release("r2", service("api"))
 
     assert fleet.deploy("r2", now=True)
-    assert "api r2: running, not judged. Its canary was skipped (--now)." in fleet.output[0]
+    assert "api r2: running, not measured. Its canary was skipped (--now)." in fleet.output[0]
 
     assert fleet.deploy("r1")
-    assert "api r1: running, not judged. A rollback has no canary." in "".join(fleet.output)
+    assert "api r1: running, not measured. A rollback has no canary." in "".join(fleet.output)
 
 
 def test_result_does_not_repeat_the_verdict_of_an_earlier_deploy(
@@ -228,5 +228,5 @@ def test_result_does_not_repeat_the_verdict_of_an_earlier_deploy(
     assert fleet.deploy("r1")
 
     output = "".join(fleet.output)
-    assert "api r1: running, not judged. A rollback has no canary." in output
+    assert "api r1: running, not measured. A rollback has no canary." in output
     assert "Every step passed" not in output

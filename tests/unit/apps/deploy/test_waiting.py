@@ -16,7 +16,7 @@ def test_worker_must_stay_up_for_ten_seconds(fleet: Fleet) -> None:
     fleet.install("r1", worker("mail"))
 
     assert fleet.elapsed_s == 10
-    assert fleet.output[0] == "mail r1: running, not judged. It has stayed up for 10 s."
+    assert fleet.output[0] == "mail r1: running, not measured. It has stayed up for 10 s."
     assert fleet.registry.requests.keys().isdisjoint(("forget", "verdict"))
 
 

@@ -203,7 +203,7 @@ class CallChecks:
             if recent is None and not was_called:
                 self._reporter.warning(
                     f"{step.name} {version}: The registry has not returned its calls, so they are "
-                    "not judged. Check the nodes with 'waypost status'."
+                    "not measured. Check the nodes with 'waypost status'."
                 )
             if recent is not None:
                 comparison = _compare(recent, before, version, now_s - started_s, now_s - began_s)

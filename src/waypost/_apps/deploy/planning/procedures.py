@@ -237,7 +237,7 @@ class Releaser:
             reasons = f"{step.why_no_canary} {verdicts[0].why}".strip()
             why = reasons or "No old version was running to compare it with."
             why = f"{why} {self.calls.counted(step)}".strip()
-            report_step(self._reporter, step, "running, not judged", why)
+            report_step(self._reporter, step, "running, not measured", why)
 
     def _release_worker(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and accept it if it stays up."""
@@ -254,7 +254,7 @@ class Releaser:
 
         if step.starts_replicas:
             why = f"It has stayed up for {STEADY_S:g} s."
-            result = "restarted" if step.is_restart else "running, not judged"
+            result = "restarted" if step.is_restart else "running, not measured"
             report_step(self._reporter, step, result, why)
         yield from self._check_unchanged(step)
 

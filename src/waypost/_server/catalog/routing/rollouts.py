@@ -6,7 +6,7 @@ version with an instance that is not draining to its number of healthy instances
 
 The catalog calls ``after_registration`` in the log entry that registers an instance, so neither a
 consumer nor a readiness probe can see a new version before its rule. Operators and the rollout
-controller use the other functions. ``docs/explanation/versions.md`` states the rules for users.
+controller use the other functions. ``docs/explanation/rollouts.md`` states the rules for users.
 """
 
 from collections.abc import Collection, Mapping

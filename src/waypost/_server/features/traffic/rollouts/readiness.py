@@ -1,4 +1,4 @@
-"""Decide whether an instance is ready, which is rule 5 of ``docs/explanation/versions.md``.
+"""Decide whether an instance is ready, which is rule 5 of ``docs/explanation/rollouts.md``.
 
 The instances and the rule come from one revision of this site's catalog. A version becomes a canary
 in the log entry that registers it, so it cannot appear as accepted in between.
