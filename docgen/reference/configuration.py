@@ -88,8 +88,7 @@ VARIABLES = {
             "`WAYPOST=@FILE` is set and the user owns a directory `FILE.cache`, they use that "
             "instead. `waypost up` creates one. Without a "
             "writable home, they use a private `waypost-UID` in `$TMPDIR` or `/tmp`. They "
-            "ignore a file that another user could have written. Shell completion keeps the "
-            "options of each command in `waypost/completion`."
+            "ignore a file that another user could have written."
         ),
     ),
 }
