@@ -159,7 +159,9 @@ class Server:
         self._extensions = load_apis(self.config)
 
         try:
-            await self._open_links()
+            if self.config.sites:
+                self._site_links = SiteLinks(self.config.sites)
+                await self._site_links.open()
             port = await self._open_node()
         except BaseException:
             await self._close_links()
@@ -200,11 +202,6 @@ class Server:
             self._listeners.append(listener)
             await listener.start()
 
-    async def _open_links(self) -> None:
-        if self.config.sites:
-            self._site_links = SiteLinks(self.config.sites)
-            await self._site_links.open()
-
     async def _close_links(self) -> None:
         links = self._site_links
         self._site_links = None
@@ -232,10 +229,9 @@ class Server:
         self.addresses["native"] = join_host_port(*await port.open())
         try:
             address = config.node.address or self.native_address
-            settings = _node_settings(config, address)
             self.node = await open_node(
                 msgspec.structs.replace(config.node, address=address),
-                settings,
+                _node_settings(config, address),
                 port=port,
                 clock=self._clock,
                 on_fatal=self._on_fatal,
@@ -278,29 +274,26 @@ class Server:
 
         links = self._site_links
         sites = None if links is None else links.serve_at(self.node, config.datacenter.lower())
-        registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
-        self.registry = registry
+        self.registry = NodeRegistry(self.node, sites, self.addresses, config.limits)
 
         backups = None
         if config.backup_dir is not None:
-            backups = ScheduledBackups(registry, config.backup_dir, config.backup_every_s)
+            backups = ScheduledBackups(self.registry, config.backup_dir, config.backup_every_s)
         schedule = None if backups is None else backups.schedule
-        features = build_features(registry, dialer, schedule, config)
-        self.features = features
+        self.features = build_features(self.registry, dialer, schedule, config)
 
-        context = ListenerContext(
+        self._context = ListenerContext(
             config,
             self.node,
-            registry,
-            features,
+            self.registry,
+            self.features,
             port,
             self.addresses,
             self._extensions,
             self._listeners,
         )
-        self._context = context
         for extension in self._extensions.values():
-            extension.attach(context)
+            extension.attach(self._context)
         return backups
 
     def _start_task(self, work: Coroutine[object, None, None], name: str) -> None:
@@ -332,7 +325,11 @@ class Server:
             await self._start_listeners([operators])
 
         if self._certificate is None and self._has_cluster_secret:
-            self._certificate = self._generate_certificate()
+            node = self.node
+            self._certificate = ServerCertificate(
+                SignedByRegistry(node.keys, lambda: _certificate_names(self.config)),
+                lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
+            )
 
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True
@@ -356,15 +353,6 @@ class Server:
         is_needed = needs_admins or (is_useful and not config.node.is_default_dir)
         is_possible = HAS_OPERATOR_SOCKET and bool(config.node.data_dir)
         return is_needed and is_possible
-
-    def _generate_certificate(self) -> ServerCertificate:
-        """Return a certificate that is signed by the registry's own authority."""
-        config = self.config
-        node = self.node
-        return ServerCertificate(
-            SignedByRegistry(node.keys, lambda: _certificate_names(config)),
-            lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
-        )
 
     async def _start_tls(self, certificate: ServerCertificate) -> None:
         self.node.keys.on_change.append(certificate.renew)

@@ -103,10 +103,7 @@ class Listener(ABC):
         """Start listening. Raises ``OSError`` if the address is unavailable."""
 
     async def start_tls(self, certificate: ServerCertificate) -> None:  # noqa: B027 - optional
-        """Open the listener's TLS port, if any.
-
-        The server calls this at most once, after ``start``.
-        """
+        """Open the TLS port, if any. The server calls this at most once, after ``start``."""
 
     @abstractmethod
     async def stop(self) -> None:
@@ -212,7 +209,7 @@ class HttpListener(Listener):
         context = self._context
         if (port := context.config.effective_https_port) is not None:
             address = self.server.start_tls(port, certificate, context.port.handshakes)
-            self._context.publish("https", address)
+            context.publish("https", address)
 
     async def stop(self) -> None:
         for extension in self._context.extensions.values():

@@ -127,7 +127,6 @@ class Collector:
         self._young_collected_at_cpu_s = thread_time()
 
     def _check_heap(self) -> None:
-        """Run a full collection if the heap has grown enough."""
         self._connection_counts.append(self._connections())
         is_due = is_full_collection_due(
             blocks=sys.getallocatedblocks(),

@@ -85,7 +85,6 @@ class Ticker:
         self._check_leases()
 
     def _notice_stall(self) -> None:
-        """Call ``on_stall`` if too much time has passed since the last tick or lease check."""
         # Use the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
         gap_s = now_s - self._awake_s

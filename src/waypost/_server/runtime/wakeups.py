@@ -85,7 +85,6 @@ class Wakeups:
             self._scheduler.stall_meter.measure()
 
     def _set_timer(self) -> None:
-        """Set the timer for the earliest deadline."""
         if self._next_s == _RUNNING:
             return  # ``_run`` sets the timer when it ends.
         if self._timer is not None:

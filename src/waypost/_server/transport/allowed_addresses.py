@@ -16,12 +16,7 @@ This module checks only IP addresses. ``dialer`` resolves host names.
 
 from collections.abc import Collection
 from functools import lru_cache
-from ipaddress import (
-    IPv4Network,
-    IPv6Address,
-    IPv6Network,
-    ip_network,
-)
+from ipaddress import IPv4Network, IPv6Address, IPv6Network, ip_network
 from typing import Final, Literal
 
 from waypost._base.net.ip import is_loopback, read_address

@@ -132,8 +132,7 @@ class Dialer:
 
         # Any other client may use the addresses of its own machine.
         entitled = await self._addresses_of(registered_from)
-        is_sender_on_this_machine = self.policy.is_own(registered_from)
-        if is_sender_on_this_machine:
+        if self.policy.is_own(registered_from):  # The sender is on this machine.
             local_addresses = filter(_is_on_local_interface, addresses)
             entitled.update(map(read_address, local_addresses))
         return entitled
@@ -154,10 +153,7 @@ class Dialer:
         return is_loopback(host) or host.lower() in names or self.policy.is_own(host)
 
     async def _addresses_of(self, registered_from: str) -> set[Address | None]:
-        """Return the IP addresses of the host that sent a registration.
-
-        Return an empty set if the host name cannot be resolved.
-        """
+        """Return the IP addresses of a registration's sender, or none if it cannot be resolved."""
         addresses: set[Address | None] = set()
         if registered_from:
             with contextlib.suppress(OSError, UnicodeError):

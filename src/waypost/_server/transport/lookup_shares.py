@@ -19,8 +19,6 @@ _RETAINED_AFTER_TRIM: Final = RETAINED_MAX // 2
 
 
 class _Request(NamedTuple):
-    """An account's request to look up a host name."""
-
     account: str
     host: str
 

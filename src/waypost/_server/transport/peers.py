@@ -110,9 +110,9 @@ class Peers:
         # The error with which a peer reported this node's removal from the cluster, or "".
         self.removal_reason = ""
 
+        self.random = random
         self._listener = listener
         self._clock = clock
-        self._random = random
         self._loop = asyncio.get_running_loop()
         self._logged_refusals: deque[str] = deque(maxlen=_REFUSALS_MAX)
         self._is_closing = False
@@ -284,7 +284,13 @@ class Peers:
             _refuse(transport, error)
             return
 
-        self._welcome(hello, credentials, transport)
+        self._inbound.add(hello, credentials, transport)
+        transport.write(encode_frame(PEER_WELCOME, 0, peer_frames.encode(self.me)))
+
+        # Connect back to the peer.
+        self._update_links()
+        if (link := self._links.get(hello.nid)) is not None:
+            link.connect_now()
 
     def _check_hello(self, hello: PeerHello) -> None:
         """Reject a peer of another cluster, a misdirected connection, or a duplicate node id."""
@@ -333,18 +339,6 @@ class Peers:
         silent_ns = self._clock() - self._inbound.last_contact_ns[hello.nid]
         return silent_ns < 2 * PING_S * 1e9
 
-    def _welcome(
-        self, hello: PeerHello, credentials: PeerCredentials, transport: asyncio.Transport
-    ) -> None:
-        """Start to receive from an accepted peer, and connect back to it."""
-        self._inbound.add(hello, credentials, transport)
-        transport.write(encode_frame(PEER_WELCOME, 0, peer_frames.encode(self.me)))
-
-        self._update_links()
-        link = self._links.get(hello.nid)
-        if link is not None:
-            link.connect_now()
-
     def require_current_secret(self, credentials: PeerCredentials) -> None:
         if self._lacks_current_secret(credentials):
             require_secret(credentials, self.keys.fingerprint)
@@ -354,10 +348,7 @@ class Peers:
         self._listener.validate_peer(nid, credentials.key)
 
     def handshake_rejected(self, error: Invalid) -> None:
-        """Handle a peer's rejection of the handshake.
-
-        If the peer reports that this node was removed or has the wrong key, record and log that.
-        """
+        """Record and log a peer's report that this node was removed or has the wrong key."""
         if error.field in ("removed", "key") and not self.removal_reason:
             wrong_key = "The other members do not accept this node's key (keys/node.pem)."
             self.removal_reason = wrong_key if error.field == "key" else error.message
@@ -389,9 +380,6 @@ class Peers:
     def link_refused(self, link: PeerLink) -> None:
         if self._links.get(link.nid) is link:
             self._listener.peer_exited(link.nid)
-
-    def random(self) -> float:
-        return self._random()
 
     def _on_timer(self) -> None:
         """Ping the idle links, and reset the connections of peers that have been silent."""

@@ -83,9 +83,8 @@ class NativePort:
 
         The listening sockets are reused, so no connection is refused during the switch.
         """
-        if self.keys.tls.server_context is None or not any(
-            server.is_serving() for server in self._servers
-        ):
+        is_serving = any(server.is_serving() for server in self._servers)
+        if self.keys.tls.server_context is None or not is_serving:
             return
 
         sockets: list[socket.socket] = []

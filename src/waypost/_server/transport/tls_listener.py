@@ -29,6 +29,8 @@ from waypost._server.indexes import add_count
 from waypost._server.transport.allowed_addresses import network_of
 from waypost._server.transport.fd_limits import RESERVE_SHARE
 
+log = logging.getLogger("waypost.server")
+
 # How often to look for a client's first bytes on Windows, which has no `SO_RCVLOWAT`.
 _PEEK_EVERY_S: Final = 0.02
 
@@ -41,8 +43,6 @@ _HANDSHAKES_AT_ONCE: Final = 4
 _MEASURE_AFTER_S: Final = 0.001
 
 _CPU_SHARE: Final = 1 / 3  # Handshakes may use this share. The rest is for connected clients.
-
-log = logging.getLogger("waypost.server")
 
 # A large backlog absorbs bursts of reconnecting clients. This is the default maximum on Linux.
 BACKLOG: Final = 4096
@@ -363,8 +363,7 @@ class TlsListener:
         # many connections through the queue with partial records and then complete all their
         # handshakes at the same time.
         record_bytes = int.from_bytes(head[3:], "big")  # The length follows the type and version.
-        client_hello_size = _RECORD_HEAD_BYTES + record_bytes
-        rank = self._rank(await _peek(client, client_hello_size, until_s))
+        rank = self._rank(await _peek(client, _RECORD_HEAD_BYTES + record_bytes, until_s))
 
         queue = self._queue_of_nodes if rank == "node" else self._queue
         if not queue.admit():
