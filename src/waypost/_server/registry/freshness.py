@@ -114,17 +114,11 @@ class Freshness:
 class ReadWaiter(Protocol):
     """A pending read, with the same interface as a future."""
 
-    def done(self) -> bool:
-        """Return True if the read has completed or was canceled."""
-        ...
+    def done(self) -> bool: ...
 
-    def set_result(self, result: None, /) -> None:
-        """Complete the read, once this node has applied all previously committed entries."""
-        ...
+    def set_result(self, result: None, /) -> None: ...
 
-    def set_exception(self, error: WaypostError, /) -> None:
-        """Fail the read with an error."""
-        ...
+    def set_exception(self, error: WaypostError, /) -> None: ...
 
 
 _Waiter = tuple[float, ReadWaiter]  # A pending read, with its deadline in seconds.

@@ -31,8 +31,6 @@ class Definition(NamedTuple):
 
 
 class Metric(msgspec.Struct, frozen=True, gc=False):
-    """One metric family with its samples."""
-
     name: str
     kind: Kind
     help: str
@@ -393,5 +391,4 @@ class MetricCollectors:
         self._collectors.append(collector)
 
     def collect(self) -> list[Metric]:
-        """Return the current metrics of all collectors."""
         return [family for collector in self._collectors for family in collector()]

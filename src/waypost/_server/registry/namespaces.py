@@ -16,13 +16,7 @@ from waypost._base.protocol.access.credentials import DNS
 from waypost._base.protocol.access.identities import IMPLIED, Grants, Identity, sha256_of
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.registry.auth.principals import Principal, identity_grants
-from waypost.model import (
-    ServiceName,
-    namespace_of,
-    qualified,
-    validate_namespace,
-    validate_service,
-)
+from waypost.model import ServiceName, namespace_of, qualified, validate_namespace, validate_service
 
 
 def full_name(name: str, namespace: str) -> str:

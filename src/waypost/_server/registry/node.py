@@ -49,6 +49,7 @@ class Startup(NamedTuple):
 
 
 _SECOND_NS: Final = 1_000_000_000
+_STOPPING: Final = "The node is stopping. Use another node, or wait until this node has restarted."
 
 
 class Node:
@@ -152,8 +153,7 @@ class Node:
         """Attach the log and the peers, start serving, and restart the leases of own sessions."""
         self._engine = engine
         self.peers = peers
-        self.startup = Startup(
-            started_ns=self.startup.started_ns,
+        self.startup = self.startup._replace(
             waits_until_secured=waits_until_secured,
             bootstraps_secured=bootstraps_secured,
             revision=self.revision,
@@ -189,8 +189,7 @@ class Node:
         """Reject new requests, wait for the writes that are in progress, and close the log."""
         self.is_stopping = True
         self.liveness.stop()
-        for callback in self.on_stop:
-            self.problems.guard(callback)
+        self._run_callbacks(self.on_stop)
         self.ticker.stop()
 
         if self._engine is not None:
@@ -201,9 +200,7 @@ class Node:
         if self.audit_trail is not None:
             await asyncio.to_thread(self.audit_trail.close)
 
-        stopping = Unavailable(
-            "The node is stopping. Use another node, or wait until this node has restarted."
-        )
+        stopping = Unavailable(_STOPPING)
         self.writes.refuse_all(stopping)
         self.freshness.reads.refuse_all(stopping)
 
@@ -212,9 +209,7 @@ class Node:
     def admit(self, kind: Kind, requests: int = 1) -> None:
         """Raise an error if the node is stopping, has failed, or is too busy for the request."""
         if self.is_stopping:
-            raise Unavailable(
-                "The node is stopping. Use another node, or wait until this node has restarted."
-            )
+            raise Unavailable(_STOPPING)
         if self._failure is not None:
             raise ReadOnly(
                 "This node has failed and no longer accepts writes. Check its log and restart "
@@ -243,7 +238,7 @@ class Node:
         """Send forwarded writes to the node with the id ``nid``, if it is connected."""
         return self.peers.send_frame(nid, kind, body)
 
-    # Calls from the engine
+    # Calls from the engine, which `Sink` describes
 
     def changed(self) -> None:
         """Reroute the pending writes after a change of the leader, role or epoch."""
@@ -285,15 +280,12 @@ class Node:
             self._notify_access_change()
 
     def write_failed(self, write_id: int, error: WaypostError, *, is_certain: bool) -> None:
-        """Retry or fail a batch. Unless ``is_certain`` is true, it may still be applied."""
         self.writes.on_batch_refused(write_id, error, is_certain=is_certain)
 
     def read_failed(self, read_id: int, error: WaypostError) -> None:
-        """Retry or fail the linearizable reads that are waiting for this barrier."""
         self.freshness.reads.refused(read_id, error)
 
     def caught_up(self, request_id: int) -> None:
-        """Complete the linearizable reads that are waiting for this request id."""
         self.freshness.reads.caught_up(request_id)
 
     def ended(self, error: WaypostError) -> None:
@@ -303,15 +295,12 @@ class Node:
         self.freshness.reads.refuse_all(error)
 
     def settled(self) -> None:
-        """Continue with the pending writes now that the engine can accept the next batch."""
         self.writes.on_entries_applied()
 
     def dump(self) -> tuple[int, Iterator[bytes]]:
-        """Return the revision and the encoded state, for a snapshot."""
         return self.catalog.revision, dump(self.catalog)
 
     def load(self, chunks: Iterator[bytes]) -> Catalog:
-        """Decode a snapshot into a catalog. This may run on another thread."""
         return load(chunks)
 
     def restored(self, catalog: Catalog) -> None:
@@ -326,8 +315,11 @@ class Node:
         self.settled()
 
     def _notify_access_change(self) -> None:
-        for listener in self.on_new_access:
-            self.problems.guard(listener)
+        self._run_callbacks(self.on_new_access)
+
+    def _run_callbacks(self, callbacks: list[Callable[[], None]]) -> None:
+        for callback in callbacks:
+            self.problems.guard(callback)
 
     # Access
 
@@ -439,12 +431,10 @@ class Node:
             self.clients.rebalance(self.peers, now, is_ready=is_ready)
 
         self.observers.tick(now)
-        for callback in self.on_tick:
-            self.problems.guard(callback)
+        self._run_callbacks(self.on_tick)
         if now >= self._second_ends_ns:
             self._second_ends_ns = now + _SECOND_NS
-            for callback in self.on_second:
-                self.problems.guard(callback)
+            self._run_callbacks(self.on_second)
 
     def _check_leases(self) -> None:
         now_ns = self.clock()

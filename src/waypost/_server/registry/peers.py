@@ -192,9 +192,7 @@ class PeerNodes(PeerChannels, Protocol):
         """Transfer leadership to another node if this node is the leader."""
         ...
 
-    async def close(self) -> None:
-        """Close all peer connections."""
-        ...
+    async def close(self) -> None: ...
 
 
 def _not_connected(name: str) -> Unavailable:

@@ -210,9 +210,7 @@ class AuditTrail:
             self._write_access_log()
 
     def problems(self) -> Iterator[NodeProblem]:
-        """Yield a problem if the latest lines could not be written."""
-        failure = self._audit_log.failure or self._access_log.failure
-        if failure:
+        if failure := self._audit_log.failure or self._access_log.failure:
             message = (
                 f"Audit lines are being lost ({failure}). Check the free space and the "
                 "permissions of the data directory."

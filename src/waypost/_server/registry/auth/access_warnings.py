@@ -37,10 +37,7 @@ class AccessWarnings:
         self._exposed: dict[str, _Exposure] = {}  # The tokens sent in plaintext, by identity.
 
     def exposed(self, principal: Principal, address: str) -> None:
-        """Record that a token was sent in plaintext.
-
-        The node's status then includes a warning until the token becomes invalid.
-        """
+        """Record that a token was sent in plaintext, and warn until the token is invalid."""
         name = principal.identity.name
         if name not in self._exposed:
             log.warning("%s", _exposure_message(name, address))
@@ -49,7 +46,6 @@ class AccessWarnings:
         self._exposed[name] = _Exposure(principal, address)
 
     def problems(self) -> list[NodeProblem]:
-        """Return warnings about insecure clients, leaked or expiring tokens, and rotations."""
         problems = list(self._insecure_access())
         problems += _ending_problems(self._old_fingerprints(), "fingerprint")
         if not self._node.is_cut_off:
@@ -83,11 +79,7 @@ class AccessWarnings:
 
     def _unsecured_clients(self) -> Iterator[str]:
         """Describe the clients that lack the token or the TLS that enforced mode requires."""
-
-        def is_insecure(_principal: Principal | None, reason: str, _fingerprint: str) -> bool:
-            return bool(reason)
-
-        for client in self._clients.select(is_insecure):
+        for client in self._clients.select(lambda _principal, reason, _fingerprint: reason):
             if self._clients.is_unsecured(client):
                 yield self._clients.describe(client)
 

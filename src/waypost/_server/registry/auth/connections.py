@@ -165,10 +165,28 @@ class ClientInfo(Holder):
 
     def require_tls(self, principal: Principal | None) -> None:
         """Raise ``Denied`` if the connection uses plaintext where TLS is required."""
-        if self.is_exposed:
-            tracker = self._tracker
-            way_to_tls = tracker.ways_to_tls.get(self.protocol)
-            check_plaintext(tracker.node, principal, self.address, way_to_tls, tracker.warnings)
+        if not self.is_exposed:
+            return
+
+        tracker = self._tracker
+        mode = tracker.node.catalog.mode
+        if mode == "open":
+            return
+        way_to_tls = tracker.ways_to_tls.get(self.protocol)
+        if way_to_tls is None and not tracker.node.keys.fingerprint:
+            return  # A node without a certificate cannot offer TLS.
+
+        if principal is not None and principal.has_token:
+            tracker.warnings.exposed(principal, self.address)
+        elif mode == "mixed":
+            return
+
+        # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
+        # plaintext first.
+        raise Denied(
+            "This registry requires a token and accepts tokens from other machines only over "
+            f"TLS. {way_to_tls or _USE_FINGERPRINT}"
+        )
 
     def _set_principal(self, principal: Principal | None) -> Principal | None:
         """Make a principal the client's own, record the login, and return the principal."""
@@ -389,14 +407,8 @@ def find_principal(
 ) -> Principal | None:
     """Return the principal for some credentials, or None for an anonymous client.
 
-    Args:
-        node: The node whose identities are searched.
-        token: The client's token, or an empty string. It takes precedence over ``token_hashes``.
-        token_hashes: The hashes of the tokens that the client's certificate or login stands for.
-        is_local: Whether the request comes from this machine and not through a proxy.
-
-    Raises:
-        Unauthenticated: The token is unknown or has expired, or a required token is missing.
+    ``token_hashes`` are the hashes of the tokens that the client's certificate or login stands for.
+    A ``token`` takes precedence over them. See ``principal_of`` for ``is_local`` and the errors.
     """
     if token_hashes and not token:
         principal: Principal | None = Principal(node.writes, _best_hash(node, token_hashes))
@@ -420,42 +432,6 @@ def _best_hash(node: Node, token_hashes: Sequence[bytes]) -> bytes:
             if token_hash in table:
                 return token_hash
     return token_hashes[0]
-
-
-def check_plaintext(
-    node: Node,
-    principal: Principal | None,
-    address: str,
-    way_to_tls: str | None,
-    warnings: AccessWarnings,
-) -> None:
-    """Raise ``Denied`` unless a client on another machine may connect without TLS.
-
-    Args:
-        node: The node that the client has connected to.
-        principal: The client's principal, or None if the client is anonymous.
-        address: The client's address.
-        way_to_tls: How to reach the TLS port of the client's protocol, or None if it has none.
-        warnings: The warnings that record a token which was sent in plaintext.
-    """
-    mode = node.catalog.mode
-    if mode == "open":
-        return
-    if way_to_tls is None and not node.keys.fingerprint:
-        return  # A node without a certificate cannot offer TLS.
-
-    has_sent_token = principal is not None and principal.has_token
-    if mode == "mixed" and not has_sent_token:
-        return
-
-    if principal is not None and has_sent_token:
-        warnings.exposed(principal, address)
-    # Don't redirect to TLS. The client would follow the redirect but keep sending its token in
-    # plaintext first.
-    raise Denied(
-        "This registry requires a token and accepts tokens from other machines only over "
-        f"TLS. {way_to_tls or _USE_FINGERPRINT}"
-    )
 
 
 class AccountTable:
@@ -493,7 +469,7 @@ class AccountTable:
         account = principal.identity.name
         if account not in self._by_identity:
             self._forget_revoked()
-            self._by_identity[account] = self._new_usage(account)
+            self._by_identity[account] = Usage(account, self.limits, self._ledger)
         return self._by_identity[account]
 
     def scheduler_account(self, token: str, address: str) -> str:
@@ -514,7 +490,7 @@ class AccountTable:
         """Return the counters of an account, which exist only while they are in use."""
         usage = self._in_use.get(account)
         if usage is None:
-            usage = self._new_usage(account)
+            usage = Usage(account, self.limits, self._ledger)
             self._in_use[account] = usage
         return usage
 
@@ -526,6 +502,3 @@ class AccountTable:
             self._by_identity = {
                 name: usage for name, usage in self._by_identity.items() if name in names
             }
-
-    def _new_usage(self, account: str) -> Usage:
-        return Usage(account, self.limits, self._ledger)

@@ -100,9 +100,7 @@ class Needs:
 
     def all(self) -> list[Need]:
         """Return the new, the earlier and the watched needs, possibly with duplicates."""
-        watched: set[Need] = set()
-        for services in self._watched.values():
-            watched.update((RESOLVE, name) for name in services)
+        watched = {(RESOLVE, name) for services in self._watched.values() for name in services}
         return [*self._latest(), *self._earlier, *sorted(watched)]
 
     def expire(self, now_ns: int, since_ns: int) -> None:

@@ -376,7 +376,6 @@ class _PrincipalWrite(msgspec.Struct):
     retries: int
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
-        """Pass the outcomes on to the submitter, or retry if the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.writes.end(len(self.commands), self.size)
 
@@ -396,7 +395,6 @@ class _PrincipalWrite(msgspec.Struct):
             )
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Stop counting the write as pending, and pass the error on to its submitter."""
         if self.principal.usage is not None:
             self.principal.usage.writes.end(len(self.commands), self.size)
         self.receiver.failed(request_id, error)
@@ -421,7 +419,6 @@ def effective_identity(principal: Principal | None) -> Identity:
 
 
 def visible_identities(node: Node) -> VisibleIdentities:
-    """Return the identities that the current principal may see."""
     return VisibleIdentities(node.catalog.identities, effective_identity(PRINCIPAL.get()))
 
 
@@ -435,7 +432,6 @@ def identity_grants(principal: Principal | None) -> Grants:
 
 
 def identity_namespace(principal: Principal | None) -> str:
-    """Return the default namespace of a principal's identity, or "" if it has none."""
     return identity_grants(principal).namespace
 
 
@@ -457,13 +453,8 @@ def current_account() -> str:
 def principal_of(node: Node, token: str, *, is_local: bool = False) -> Principal | None:
     """Return the principal for a token.
 
-    Args:
-        node: The node whose identities are searched.
-        token: The client's token, or an empty string.
-        is_local: Whether the request comes from this machine and not through a proxy.
-
-    Returns:
-        The principal, or None if the request is anonymous and authentication is not enforced.
+    The result is None if ``token`` is empty and authentication is not enforced. ``is_local`` is
+    true if the request comes from this machine and not through a proxy.
 
     Raises:
         Unauthenticated: The token is unknown or has expired, or a required token is missing.

@@ -22,6 +22,8 @@ _EVENTS: Final = "events"
 
 
 class KeyWaits:
+    """The waiting requests. Each ``on_`` method returns a function that unsubscribes."""
+
     def __init__(self) -> None:
         self._by_key: dict[str, dict[Wake, None]] = {}
         self._by_prefix: dict[str, dict[Wake, None]] = {}
@@ -29,26 +31,22 @@ class KeyWaits:
         self._by_topic: dict[str, dict[Wake, None]] = {}
 
     def on_key(self, key: str, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` whenever a key changes. Return a function that unsubscribes."""
         return _subscribe(self._by_key, key, wake)
 
     def on_prefix(self, prefix: str, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` whenever a key under ``prefix`` changes. Return an unsubscribe function."""
         if prefix not in self._by_prefix:
-            self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
+            add_count(self._lengths, len(prefix), 1)
         remove = _subscribe(self._by_prefix, prefix, wake)
         return partial(self._remove_prefix, prefix, remove)
 
     def on_lock_sessions(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` whenever a lock session opens or closes. Return an unsubscribe function."""
+        """Call ``wake`` whenever a lock session opens or closes."""
         return _subscribe(self._by_topic, _LOCK_SESSIONS, wake)
 
     def on_events(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` for each new event. Return a function that unsubscribes."""
         return _subscribe(self._by_topic, _EVENTS, wake)
 
     def publish(self, touched: Touched) -> None:
-        """Wake the requests that are affected by an entry's changes."""
         due: dict[Wake, None] = {}
         if self._by_key:
             for key in touched.keys:

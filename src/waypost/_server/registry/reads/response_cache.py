@@ -26,13 +26,7 @@ from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.offers import select_in_slices
 from waypost._server.registry.reads.shared import SharedResponses, Version
-from waypost._server.runtime.chunking import (
-    Steps,
-    at_once,
-    batches,
-    in_slices,
-    is_large,
-)
+from waypost._server.runtime.chunking import Steps, at_once, batches, in_slices, is_large
 from waypost.model import PLAIN_QUERY, Query, Record, is_pickable, registered_name
 
 _ANY_REVISION: Final = 0  # The `Version.revision` that every cached value satisfies.

@@ -83,12 +83,7 @@ class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
 # Not a Struct, whose fields take over twice as long to assign. Every delivery assigns `sent`.
 @dataclass(slots=True, eq=False, repr=False)
 class Watcher:
-    """The state of one watch, including the last revisions that were sent and acknowledged.
-
-    Each delivery advances ``sent``. A drain raises ``awaited`` to its own revision. The node then
-    asks the client to confirm what was sent, and records that in ``requested``. The client's
-    response advances ``seen``.
-    """
+    """The state of one watch. ``drains`` explains its four revisions."""
 
     service: str
     reader: Reader

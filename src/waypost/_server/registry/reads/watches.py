@@ -232,10 +232,9 @@ class Watches:
 
     def suspend_all(self) -> None:
         """Pause all watchers until ``repair``, because they may have missed a change."""
-        for watchers in (*self._internal.values(), *self._by_service.values()):
-            for watcher in watchers:
-                watcher.is_lagging = True
-                self._suspended[watcher] = None
+        for watcher in _all_watchers(self._internal) + _all_watchers(self._by_service):
+            watcher.is_lagging = True
+            self._suspended[watcher] = None
 
     def repair(self) -> None:
         """Send a snapshot to each suspended watcher."""

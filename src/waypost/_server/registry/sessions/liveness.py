@@ -64,14 +64,9 @@ class Liveness:
     ) -> None:
         """Create the object.
 
-        Args:
-            name: The node's name in the catalog.
-            writes: The node's write queue.
-            clock: The node's monotonic clock, in nanoseconds.
-            is_cut_off: Returns whether the node has lost contact with a quorum.
-            last_contact_ns: Returns the time of the last message from a named node, or 0.
-            move_clients: Redirects the node's clients to other nodes.
-            hold_ms: The longest time for which a silent instance is kept.
+        ``clock`` returns monotonic nanoseconds. ``last_contact_ns`` returns the time of the last
+        message from a named node, or 0. ``hold_ms`` is the longest time for which a silent instance
+        is kept.
         """
         self._name = name
         self._writes = writes
@@ -220,7 +215,6 @@ class Liveness:
             self._writes.own.offer([command], _Proposal(self, command))
 
     def on_committed(self, command: Command, outcome: Outcome) -> None:
-        """Handle the successful commit of a command that this node proposed."""
         self._pending.discard(_key_of(command))
         if isinstance(command, Expire):
             self.sessions.untrack_expired(command.session, command.attachment)

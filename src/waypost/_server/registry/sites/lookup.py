@@ -33,14 +33,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost._server.registry.sites.site import Site
-from waypost.model import (
-    AS_OF_KEY,
-    AT_SITE,
-    InstanceId,
-    Record,
-    ServiceName,
-    is_resolvable,
-)
+from waypost.model import AS_OF_KEY, AT_SITE, InstanceId, Record, ServiceName, is_resolvable
 
 Rank = tuple[int, int]  # The standing of an instance's version, and its health. Lower is better.
 
@@ -89,11 +82,7 @@ class Lookups:
         sites: dict[str, Site],
         always: Collection[str] = (),
     ) -> None:
-        """Create a resolver.
-
-        The sites in ``always`` are included in results even if the local site has healthy
-        instances.
-        """
+        """The sites in ``always`` are included even if the local site has healthy instances."""
         self._local_catalog = local_catalog
         self._own_name = own_name
         self.sites = sites

@@ -36,12 +36,8 @@ WAIT_STEPS: Final = 20
 
 
 class RemoteSite(Protocol):
-    """The name and cluster id of another site."""
-
     @property
-    def name(self) -> str:
-        """The site's name."""
-        ...
+    def name(self) -> str: ...
 
     @property
     def cluster(self) -> str:

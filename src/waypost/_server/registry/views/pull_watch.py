@@ -55,10 +55,6 @@ class Feed:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the buffer is full.
-
-        If so, delivery pauses until the reader has emptied the buffer.
-        """
         return self._pending_changes >= _PENDING_CHANGES_MAX
 
     def send_snapshot(self, revision: int, records: Records) -> None:
@@ -72,7 +68,6 @@ class Feed:
         self._wake.set()
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        """Buffer a batch of changed instances and routing rules."""
         if not batch.changes and not batch.rerouted:
             self.send_bookmark(batch.revision)
             return

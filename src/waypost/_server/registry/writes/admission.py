@@ -45,9 +45,7 @@ _SHARE: Final[dict[Kind, float]] = {
 
 class Admission:
     def __init__(
-        self,
-        commands_max: int = COMMANDS_WAITING_MAX,
-        bytes_max: int = BYTES_WAITING_MAX,
+        self, commands_max: int = COMMANDS_WAITING_MAX, bytes_max: int = BYTES_WAITING_MAX
     ) -> None:
         self._limits = {
             kind: (int(commands_max * share), int(bytes_max * share))

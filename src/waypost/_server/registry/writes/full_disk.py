@@ -239,9 +239,8 @@ class Reserve:
         accepted: list[_Write] = []
         if replica.has_open_batch:
             self._spent_on_batch.clear()
-        while (
-            replica.has_open_batch
-        ):  # The receiver of a failed write may offer other writes at once.
+        # The receiver of a failed write may offer other writes at once.
+        while replica.has_open_batch:
             accepted += self._select(replica.take_open(), replica.catalog)
 
         for write in accepted:
