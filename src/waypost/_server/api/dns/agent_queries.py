@@ -11,18 +11,9 @@ import msgspec
 from waypost._base.protocol.native.agent_wire import AgentQuery, AgentReply
 from waypost._server.api.dns.answers import AnswerCopy, ZoneAnswer, digest_of
 from waypost._server.api.dns.large_queries import LargeQueries
-from waypost._server.api.dns.message import (
-    NOERROR,
-    NXDOMAIN,
-    RCODE,
-    Question,
-)
+from waypost._server.api.dns.message import NOERROR, NXDOMAIN, RCODE, Question
 from waypost._server.api.dns.metrics import DnsMetrics
-from waypost._server.api.dns.replies import (
-    Alias,
-    QueryResult,
-    Replies,
-)
+from waypost._server.api.dns.replies import Alias, QueryResult, Replies
 from waypost._server.api.dns.upstream import Upstream
 from waypost._server.registry.namespaces import DnsScope
 from waypost._server.registry.operations.node_registry import NodeRegistry
@@ -109,8 +100,7 @@ class AgentQueries:
         self, reply: bytes, lookup: QueryResult, request: AgentQuery, scope: DnsScope | None
     ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
-        was_forwarded = isinstance(lookup, Question)
-        if was_forwarded:
+        if isinstance(lookup, Question):  # It was forwarded.
             return None
         code = reply[3] & RCODE  # The fourth byte is the lower half of the flags.
         if code not in (NOERROR, NXDOMAIN):

@@ -36,6 +36,7 @@ from waypost._server.api.dns.message import (
     RA,
     RCODE,
     RD,
+    RECORD_TAIL,
     REFUSED,
     SERVFAIL,
     TC,
@@ -46,7 +47,6 @@ from waypost._server.api.dns.message import (
 from waypost._server.tenants import SharedLimit, account_at, tenant_of
 from waypost._server.transport.allowed_addresses import network_of
 
-_RECORD_TAIL: Final = struct.Struct("!HHIH")  # After the name: type, class, TTL and data length.
 _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 
 # The timeout for one upstream server. Clients that use glibc time out after 5 seconds by default,
@@ -118,10 +118,7 @@ def is_cut(reply: bytes) -> bool:
 
 
 def has_failed(reply: bytes) -> bool:
-    """Return True if the reply is an error or a referral.
-
-    In both cases, the caller should try the next upstream server.
-    """
+    """Return True for an error or a referral, after which the next server should be tried."""
     _, flags, _, answers, _, extras = HEADER.unpack_from(reply)
     code = flags & RCODE
     is_empty = not (code or answers or extras)
@@ -227,11 +224,11 @@ def read_records(reply: bytes, end: int) -> list[bytes]:
         if parsed is None:
             return []
         name, name_end = parsed
-        begin = name_end + _RECORD_TAIL.size
+        begin = name_end + RECORD_TAIL.size
         if begin > len(reply):
             return []
 
-        kind, rr_class, ttl_s, length = _RECORD_TAIL.unpack_from(reply, name_end)
+        kind, rr_class, ttl_s, length = RECORD_TAIL.unpack_from(reply, name_end)
         at = begin + length
         if at > len(reply):
             return []
@@ -281,10 +278,7 @@ def _read_name(reply: bytes, at: int) -> tuple[bytes, int] | None:
 
 
 def may_forward_for(host: str) -> bool:
-    """Return True if queries from this client may be forwarded upstream.
-
-    Only clients with a private, loopback or link-local address may use forwarding.
-    """
+    """Return True for a private, loopback or link-local client, which may use forwarding."""
     address = ipaddress.ip_address(host.partition("%")[0])
     if isinstance(address, ipaddress.IPv6Address):
         address = address.ipv4_mapped or address

@@ -49,7 +49,7 @@ BADVERS: Final = 16
 HEADER: Final = struct.Struct("!HHHHHH")
 
 _TYPE_CLASS: Final = struct.Struct("!HH")
-_RECORD_TAIL: Final = struct.Struct("!HHIH")  # After the name: type, class, TTL and data length.
+RECORD_TAIL: Final = struct.Struct("!HHIH")  # After the name: type, class, TTL and data length.
 QR: Final = 0x8000  # The message is a reply.
 AA: Final = 0x0400  # The answer is authoritative.
 TC: Final = 0x0200  # The reply is truncated.
@@ -183,10 +183,10 @@ def _read_extras(data: bytes, end: int, count: int) -> int | Bad | None:
         ends_in_pointer = at < len(data) and data[at] >= POINTER
         at += 2 if ends_in_pointer else 1
 
-        if at + _RECORD_TAIL.size > len(data):
+        if at + RECORD_TAIL.size > len(data):
             return Bad(FORMERR, end)
-        kind, size, ttl, length = _RECORD_TAIL.unpack_from(data, at)
-        at += _RECORD_TAIL.size + length
+        kind, size, ttl, length = RECORD_TAIL.unpack_from(data, at)
+        at += RECORD_TAIL.size + length
 
         if kind == OPT:
             # RFC 6891 allows at most one OPT record, and its name must be the root domain.
@@ -208,7 +208,7 @@ def write_name(labels: Labels) -> bytes:
 
 def write_record(name: bytes, kind: int, ttl_s: int, data: bytes) -> bytes:
     """Encode a resource record. ``name`` is in wire format."""
-    return name + _RECORD_TAIL.pack(kind, IN, ttl_s, len(data)) + data
+    return name + RECORD_TAIL.pack(kind, IN, ttl_s, len(data)) + data
 
 
 def write_soa(
@@ -238,7 +238,7 @@ def write_opt(code: int) -> bytes:
     """Encode a reply's OPT record, with the maximum query size and the extended RCODE bits."""
     extended_code = code >> 4
     ttl = extended_code << 24  # EDNS stores it in the first byte of the TTL.
-    return b"\x00" + _RECORD_TAIL.pack(OPT, QUERY_BYTES_MAX, ttl, 0)
+    return b"\x00" + RECORD_TAIL.pack(OPT, QUERY_BYTES_MAX, ttl, 0)
 
 
 def write_truncated(reply: bytes) -> bytes:

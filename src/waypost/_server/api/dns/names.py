@@ -165,11 +165,7 @@ class Names:
         self._datacenter = datacenter.lower().encode()
 
     def count_domain_labels(self, labels: Labels) -> int:
-        """Return the number of labels in the registry domain that the name belongs to.
-
-        If several domains match, use the longest. Return 0 if the name is outside the registry's
-        domains.
-        """
+        """Return the number of labels in the longest registry domain that matches, or else 0."""
         sizes = (len(domain) for domain in self._domains if labels[-len(domain) :] == domain)
         return max(sizes, default=0)
 
@@ -302,8 +298,3 @@ def _reverse(labels: Labels) -> Meaning:
         return Reverse(ipaddress.ip_address(text).packed)
     except ValueError:
         return ForeignName()
-
-
-def hex_label(address: bytes) -> bytes:
-    """Return the hex label for an address in a ``HEX.addr`` name."""
-    return address.hex().encode()

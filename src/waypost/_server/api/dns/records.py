@@ -22,7 +22,7 @@ from waypost._server.api.dns.message import (
     write_record,
     write_srv,
 )
-from waypost._server.api.dns.names import hex_label, read_host
+from waypost._server.api.dns.names import read_host
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record
 
@@ -104,7 +104,7 @@ def srv_records(
         if isinstance(host, bytes):
             # An SRV target must be a name, so 10.0.0.1 becomes "0a000001.addr.DOMAIN". An
             # additional record gives the address of that name.
-            label = hex_label(host)
+            label = host.hex().encode()
             prefix = b"%c%b\x04addr" % (len(label), label)  # Each label starts with its length.
             target = prefix + domain
             extra = write_record(prefix + to_domain, address_kind(host), ttl_s, host)

@@ -15,27 +15,12 @@ from waypost._base.protocol.problems import NodeProblem
 from waypost._base.protocol.versions import V2
 from waypost._server.api.dns.agent_queries import AgentQueries
 from waypost._server.api.dns.catalog_view import CatalogView
-from waypost._server.api.dns.forwarder import (
-    Forwarder,
-)
+from waypost._server.api.dns.forwarder import Forwarder
 from waypost._server.api.dns.large_queries import LargeQueries
-from waypost._server.api.dns.message import (
-    NOERROR,
-    NXDOMAIN,
-    RCODE,
-    REFUSED,
-    Question,
-    read_query,
-)
+from waypost._server.api.dns.message import NOERROR, NXDOMAIN, RCODE, REFUSED, Question, read_query
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.names import read_host
-from waypost._server.api.dns.replies import (
-    Alias,
-    LargeQuery,
-    LookupLog,
-    QueryResult,
-    Replies,
-)
+from waypost._server.api.dns.replies import Alias, LargeQuery, LookupLog, QueryResult, Replies
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.api.dns.tcp import DnsConnection
 from waypost._server.api.dns.udp import Address, Datagrams, ReplyRate, Send
@@ -201,6 +186,7 @@ class DnsServer:
 
     async def start(self) -> tuple[str, int]:
         """Start listening and return the bound host and port."""
+        loop = asyncio.get_running_loop()
         address = await self._bind()
 
         # Local programs look for the registry on 127.0.0.1, so listen there too if necessary.
@@ -210,12 +196,11 @@ class DnsServer:
             except OSError:  # Another DNS server has the UDP port, so leave it the TCP port too.
                 listener.close()
                 continue
-            loop = asyncio.get_running_loop()
             self._servers.append(await loop.create_server(self._connected, sock=listener))
 
         self._zone.own_address = self._own_address(address[0])
         for datagrams in self._datagrams:
-            asyncio.get_running_loop().add_reader(datagrams, datagrams.on_readable)
+            loop.add_reader(datagrams, datagrams.on_readable)
         self._registry.metrics.add(self._counts.metrics)
         self._registry.node.problems.add(self._refused.problems, is_private=True)
         self._registry.node.on_tick.append(self._expire_replies)
@@ -227,34 +212,27 @@ class DnsServer:
             self._replies.cache.forget()
 
     async def _bind(self) -> tuple[str, int]:
-        for _ in range(_BIND_ATTEMPTS):
-            address = await self._open()
-            if address is not None:
-                return address
-        raise OSError(errno.EADDRINUSE, "Could not find a port that is free for both UDP and TCP.")
-
-    async def _open(self) -> tuple[str, int] | None:
-        """Bind the TCP and UDP sockets and return their address.
-
-        Return None if the operating system chose a TCP port that is already in use for UDP.
-        """
+        """Bind the TCP and UDP sockets, and return their address."""
         loop = asyncio.get_running_loop()
-        server = await loop.create_server(self._connected, self._host, self._port)
-        try:
-            # A host name may resolve to several addresses, so open a UDP socket for each one.
-            for listener in server.sockets:
-                self._open_udp(listener.family, listener.getsockname())
-        except OSError as error:
-            self._close_datagrams()
-            server.close()
-            await server.wait_closed()
-            if self._port or error.errno != errno.EADDRINUSE:
-                raise
-            return None
+        for _ in range(_BIND_ATTEMPTS):
+            server = await loop.create_server(self._connected, self._host, self._port)
+            try:
+                # A host name may resolve to several addresses, so open a UDP socket for each one.
+                for listener in server.sockets:
+                    self._open_udp(listener.family, listener.getsockname())
+            except OSError as error:
+                self._close_datagrams()
+                server.close()
+                await server.wait_closed()
+                if self._port or error.errno != errno.EADDRINUSE:
+                    raise
+                continue  # The operating system chose a TCP port that is in use for UDP.
 
-        self._servers.append(server)
-        host, port = server.sockets[0].getsockname()[:2]
-        return host, port
+            self._servers.append(server)
+            host, port = server.sockets[0].getsockname()[:2]
+            return host, port
+
+        raise OSError(errno.EADDRINUSE, "Could not find a port that is free for both UDP and TCP.")
 
     def _open_udp(self, family: socket.AddressFamily, address: Address) -> None:
         self._datagrams.append(
@@ -330,12 +308,8 @@ class DnsServer:
         self._catalog_view.close()
 
     def _connected(self) -> DnsConnection:
-        return DnsConnection(
-            self._connections,
-            self._answer_connection,
-            self._counts,
-            self._registry.connection_tracker,
-        )
+        tracker = self._registry.connection_tracker
+        return DnsConnection(self._connections, self._answer_connection, self._counts, tracker)
 
     def _answer_connection(self, connection: DnsConnection, data: bytes) -> None:
         """Answer a query that has arrived over TCP."""

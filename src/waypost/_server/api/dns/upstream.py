@@ -45,10 +45,7 @@ from waypost._server.api.dns.message import (
 from waypost._server.api.dns.metrics import DnsMetrics
 from waypost._server.api.dns.names import read_host
 from waypost._server.api.dns.records import address_kind
-from waypost._server.api.dns.replies import (
-    Alias,
-    Replies,
-)
+from waypost._server.api.dns.replies import Alias, Replies
 from waypost._server.api.dns.udp import Send
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.transport.dialer import NAME_TTL_S
@@ -137,7 +134,6 @@ class Upstream:
     async def _answer_question(
         self, data: bytes, question: Question, send: Send, *, over_tcp: bool
     ) -> None:
-        """Forward the client's query, and send the upstream reply."""
         reply = await self._forwarder.forward(data, question.end, over_tcp=over_tcp)
         if reply is None:
             send(self._replies.refuse(data, question, SERVFAIL))
@@ -147,7 +143,6 @@ class Upstream:
             send(write_truncated(as_ours(reply)))
 
     async def _answer_alias(self, data: bytes, alias: Alias, send: Send, *, over_tcp: bool) -> None:
-        """Resolve the alias's target, and send the CNAME record with the target's records."""
         ACCOUNT.set(self.owner_of_target(alias))  # The owners share the resolver's threads.
         found = await self._complete(alias, over_tcp=over_tcp)
         if found is None:

@@ -93,6 +93,9 @@ _REFRESH_S: Final = 3600
 _RETRY_S: Final = 600
 _EXPIRE_S: Final = 86_400
 
+_REFUSAL: Final = ZoneAnswer(REFUSED, is_ours=False)
+_FAILURE: Final = ZoneAnswer(SERVFAIL, is_ours=False)
+
 
 class ZoneData(Protocol):
     """The catalog data that the zone reads. ``CatalogView`` implements it."""
@@ -185,7 +188,7 @@ class Zone:
         if isinstance(meaning, ForeignName):
             return None
         if question.rr_class not in (message.IN, message.CLASS_ANY):
-            return ZoneAnswer(REFUSED, is_ours=False)
+            return _REFUSAL
 
         answer = self._answer(question, meaning, scope)
         if isinstance(answer, ZoneAnswer):
@@ -205,7 +208,7 @@ class Zone:
             return answer
         if self.may_deny and not self._names_unreached_site(answer.services):
             return answer
-        return ZoneAnswer(SERVFAIL, is_ours=False)
+        return _FAILURE
 
     def _names_unreached_site(self, names: tuple[str, ...]) -> bool:
         """Return True if the answer depends on a remote site that has not been copied yet."""
@@ -246,7 +249,7 @@ class Zone:
                 return self._reverse(question, address, scope)
             case Unsupported():
                 # NXDOMAIN would mean that the service has no instances.
-                return ZoneAnswer(REFUSED, is_ours=False)
+                return _REFUSAL
             case Nothing() | ForeignName():
                 return self._negative(question, NXDOMAIN)
 
@@ -270,7 +273,7 @@ class Zone:
 
         names = tuple(candidate.service for candidate in candidates)
         if self._catalog.awaits_providers(names):
-            return ZoneAnswer(SERVFAIL, is_ours=False)
+            return _FAILURE
 
         for candidate in candidates:
             registered = self._catalog.service(candidate.service)
@@ -282,7 +285,7 @@ class Zone:
                 return self._negative(question, NOERROR, services=services, depends_on_all=True)
             if hidden:
                 self._on_hidden(hidden)
-                return ZoneAnswer(REFUSED, is_ours=False)
+                return _REFUSAL
             return self._negative(question, NXDOMAIN, services=names, depends_on_all=True)
 
         is_pick = candidate in picks
@@ -327,7 +330,6 @@ class Zone:
         if is_pick:
             limit = _PICK_RECORDS_MAX
             shared_limit = _PICK_RECORDS_MAX
-        tag = candidate.tag
         rule = self._catalog.routing(candidate.service)
 
         rows = self._catalog.rows(candidate.service)
@@ -336,7 +338,7 @@ class Zone:
         start = int(self._random() * len(rows)) if len(rows) > shared_limit else 0
         rows = rows[start:] + rows[:start]
 
-        records = yield from sample_of(rule, rows, tag, limit, shared_limit)
+        records = yield from sample_of(rule, rows, candidate.tag, limit, shared_limit)
         if records:
             ttl_s = self._settings.ttl_of(records[0].instance.service)
             answer = yield from self._service_answer(
@@ -344,8 +346,8 @@ class Zone:
             )
         else:
             is_branch = self._is_above_a_service(meaning, scope)
-            if tag and not is_branch:
-                is_branch = yield from _has_tag_below(rows, tag)
+            if candidate.tag and not is_branch:
+                is_branch = yield from _has_tag_below(rows, candidate.tag)
             # Another service can appear below the name, but a large answer is too costly to
             # rebuild after every change.
             code = NOERROR if is_branch else NXDOMAIN
@@ -408,17 +410,11 @@ class Zone:
         depends_on_all: bool = False,
     ) -> ZoneAnswer:
         """Return an answer without records. ``code`` is NXDOMAIN, or NOERROR if the name exists."""
-        domain_label_count = self.names.count_domain_labels(question.labels)
-        if not domain_label_count:
-            # Reverse lookup names are outside the zone, so omit the SOA record.
-            return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
-
-        domain = pointer_to(question.offset_of(domain_label_count))
+        authority = b""  # Reverse lookup names are outside the zone, so they get no SOA record.
+        if domain_label_count := self.names.count_domain_labels(question.labels):
+            authority = self._soa(pointer_to(question.offset_of(domain_label_count)))
         return ZoneAnswer(
-            code,
-            authority=self._soa(domain),
-            services=services,
-            depends_on_all=depends_on_all,
+            code, authority=authority, services=services, depends_on_all=depends_on_all
         )
 
     # The domain itself, machines and reverse lookups
@@ -441,11 +437,7 @@ class Zone:
         return self._positive(question, items, depends_on_all=True)
 
     def _soa(self, domain: bytes) -> bytes:
-        """Encode the SOA record.
-
-        The serial number is the catalog revision modulo 2**32. RFC 1982 allows serial numbers to
-        wrap around.
-        """
+        """Encode the SOA record, whose serial number may wrap around (RFC 1982)."""
         ttl_s = self._settings.ttl_s
         serial = self._catalog.revision & 0xFFFFFFFF
         numbers = (serial, _REFRESH_S, _RETRY_S, _EXPIRE_S, ttl_s)

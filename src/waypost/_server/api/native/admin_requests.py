@@ -178,7 +178,6 @@ def manage_access(
 
 
 def configure(requester: Requester, frame_id: int, body: bytes) -> None:
-    """Handle a request about the declared configuration of the registry."""
     request = decode_configuration_request(body)
     operations = requester.features.configuration
     requester.respond_later(
@@ -193,10 +192,7 @@ def application(requester: Requester, frame_id: int, body: bytes) -> None:
 
 
 def certificate(requester: Requester, frame_id: int, body: bytes) -> None:
-    """Respond with the registry's CA certificate, or with a new client certificate.
-
-    A client certificate is issued if ``body`` contains a signing request.
-    """
+    """Respond with the CA certificate, or with a client certificate for a signing request."""
     pem = _issue_client_certificate(requester, body) if body else requester.node.certificate
     requester.connection.send(wire.PIECE, frame_id, wire.encode(pem))
 

@@ -182,7 +182,6 @@ def _check_command(command: CheckCommand, checks_from: ChecksFrom) -> CheckComma
 def _with_canonical_service[
     Command: ServiceCommand | PutCheck | DropCheck | ReportCheck | RecordRun
 ](command: Command) -> Command:
-    """Return the command with its service name in canonical form."""
     service = validate_service(command.service)
     if service == command.service:
         return command

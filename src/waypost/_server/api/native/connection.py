@@ -33,12 +33,7 @@ from waypost._server.registry.namespaces import AgentDefault
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import Priority
 from waypost._server.transport.peer_frames import BOOTSTRAP, BOOTSTRAP_RESPONSE, CLAIM, PEER_HELLO
-from waypost.errors import (
-    Invalid,
-    Overloaded,
-    ProtocolViolation,
-    WaypostError,
-)
+from waypost.errors import Invalid, Overloaded, ProtocolViolation, WaypostError
 from waypost.model import validate_namespace
 from waypost.model._limits import REQUEST_BYTES_MAX
 
@@ -128,12 +123,8 @@ class NativeConnection(FramedConnection):
             self._is_reading = False
             assert self.transport is not None
             self.transport.pause_reading()
-        elif self.handler.is_handshake_done:
+        elif self.handler.is_handshake_done or not self._divert_first_frames(frames):
             self._take(frames)
-        else:
-            is_diverted = self._divert_first_frames(frames)
-            if not is_diverted:
-                self._take(frames)
 
         has_size_changed = self._reader.unfinished_bytes != self._unfinished_bytes
         if has_size_changed and self.handler.is_handshake_done:
@@ -237,11 +228,11 @@ class NativeConnection(FramedConnection):
 
         if not frames:
             return False
-        if self._hand_over_peer(frames):
-            return True
-        if self._reject_if_full():
-            return True
-        return self._open_tunnel(frames[0])
+        return (
+            self._hand_over_peer(frames[0])
+            or self._reject_if_full()
+            or self._open_tunnel(frames[0])
+        )
 
     def _open_tunnel(self, frame: Frame) -> bool:
         """Pass the connection to another API if an agent asks for a tunnel.
@@ -280,17 +271,14 @@ class NativeConnection(FramedConnection):
         agent.require_grant()
         return agent
 
-    def _hand_over_peer(self, frames: list[Frame]) -> bool:
-        """Pass the connection to the peer protocol if the first frame is from another cluster node.
-
-        Return True if the frame was handled here.
-        """
+    def _hand_over_peer(self, frame: Frame) -> bool:
+        """Handle a first frame from another cluster node. Return False for any other frame."""
         peers = self._node.peers
         transport = self.transport
         if transport is None:
             return False
 
-        kind, frame_id, body = frames[0]
+        kind, frame_id, body = frame
         if kind == PEER_HELLO:
             self._leave()
             peers.accept(transport, body)

@@ -16,11 +16,7 @@ from waypost._server.catalog.access.permissions import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
-from waypost.errors import (
-    Denied,
-    Unauthenticated,
-    WaypostError,
-)
+from waypost.errors import Denied, Unauthenticated, WaypostError
 
 # How long a closing connection stays open so that the client can read the final error. One second
 # is longer than a typical network round trip.

@@ -175,6 +175,5 @@ def protection(requester: Requester, frame_id: int, body: bytes) -> None:
 def _validate_tls_request_size(body: bytes) -> None:
     if len(body) > MESSAGE_BYTES_MAX:
         raise Invalid(
-            f"The request has {len(body)} bytes. Send at most {MESSAGE_BYTES_MAX}.",
-            field="body",
+            f"The request has {len(body)} bytes. Send at most {MESSAGE_BYTES_MAX}.", field="body"
         )

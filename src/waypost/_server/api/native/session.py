@@ -14,7 +14,7 @@ from waypost._server.api.native.framed_connection import FramedConnection
 from waypost._server.catalog.access.session_ids import session_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE
-from waypost._server.registry.auth.principals import Principal, origin_of
+from waypost._server.registry.auth.principals import Principal, identity_account, origin_of
 from waypost._server.registry.node import Node
 from waypost._server.registry.writes.replica import OutcomeReceiver
 from waypost.errors import Invalid, UnknownSession, WaypostError
@@ -102,9 +102,7 @@ class ConnectionSession:
     @property
     def account(self) -> str:
         """The account whose limit applies to the client's reachability tests, or "" for none."""
-        if self.principal is None or self.principal.usage is None:
-            return ""
-        return self.principal.usage.account
+        return identity_account(self.principal)
 
     def id_of(self, session: str) -> str:
         """Convert a session name chosen by the client to the session's id in the catalog."""
@@ -196,12 +194,8 @@ class ConnectionSession:
         self._connection.ping()
 
     def superseded(self, record: Record, by: int) -> None:
-        """Notify the client that another session has replaced one of its instances.
-
-        ``by`` is the incarnation of the new registration.
-        """
-        # Skip the notification if the incarnation is unchanged. In that case, the same provider has
-        # registered the instance again.
+        """Notify the client that another session has replaced one of its instances."""
+        # With an unchanged incarnation, the same provider has registered the instance again.
         if by != record.instance.incarnation:
             holding = wire.Holding(record.instance.service, record.instance.id, by)
             self._connection.send(wire.SUPERSEDED, 0, wire.encode(holding))
@@ -246,8 +240,6 @@ class _Attaching(msgspec.Struct, eq=False):
 
 
 class _Detaching(msgspec.Struct, eq=False):
-    """The callback object that receives the result of a ``Detach`` command."""
-
     session: ConnectionSession
     session_id: str
     handler: OutcomeReceiver
@@ -258,8 +250,5 @@ class _Detaching(msgspec.Struct, eq=False):
         self.handler.completed(request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Report that the DETACH request failed or that its outcome is unknown.
-
-        The session stays attached to the connection.
-        """
+        """Report the failure. The session stays attached to the connection."""
         self.handler.failed(request_id, error)

@@ -77,8 +77,7 @@ class _ServiceRuleSender:
         """
         catalog = self._reads.catalog
         is_shown = catalog.shows(self._service)
-        is_client_ahead = revision > self._reads.revision
-        if is_client_ahead:
+        if revision > self._reads.revision:
             return
 
         rule = catalog.routing(self._service) if is_shown else None
@@ -258,10 +257,7 @@ class NativeWatch:
         self.send_next_part()
 
     def send_next_part(self) -> None:
-        """Send the next frame of a pending snapshot.
-
-        No changes are sent until the snapshot is complete.
-        """
+        """Send the next frame of a pending snapshot. No changes are sent until it is complete."""
         if self._unsent_rows is None:
             return
         if self._all_rules is not None:
@@ -298,10 +294,7 @@ class NativeWatch:
             self._unsent_confirmation = revision
 
     def send_changes(self, batch: ChangeBatch) -> None:
-        """Send a batch of changes to the client.
-
-        The encoded batch is cached and shared by all connections.
-        """
+        """Send a batch of changes, whose encoding all connections share."""
         if self._all_rules is not None:
             self._all_rules.send_for_changes(batch)
 
@@ -394,8 +387,7 @@ class NativeWatches:
             )
 
         for watch in self._open.values():
-            is_filtered = watch.filtering_grants is not None
-            if not is_filtered:
+            if watch.filtering_grants is None:
                 _require_watching(reads, principal, watch.watcher.service)
             elif watch.filtering_grants != principal.identity.grants or not principal.is_limited:
                 # The watch is filtered by grants that no longer apply, so it must restart.
@@ -560,11 +552,9 @@ class NativeWatches:
         """Send pending updates for each watch until none are left or the write buffer is full."""
         self._is_catching_up = False
         for watch in list(self._open.values()):
-            is_write_buffer_full = self._connection.is_slow
-            if is_write_buffer_full:
+            if self._connection.is_slow:
                 break
-            has_unsent_updates = watch.is_behind
-            if has_unsent_updates and not scheduler().has_time():
+            if watch.is_behind and not scheduler().has_time():
                 self._catch_up_soon()
                 break
 

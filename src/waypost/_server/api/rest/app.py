@@ -67,15 +67,13 @@ class RestApi(HttpApi[Operation]):
         self._has_sites = bool(self.reads.site_names)
         # The responses for small services, which `at_once` builds without a task.
         self._encoded: dict[str, _EncodedService] = {}
-        # When a service that is in the cache is removed, drop its response.
         reads.on_removal(table=self._encoded, forget=self._encoded.pop)
 
     def filtered_for(self, reads: ReadView) -> RestApi:
         """Return a copy of the API that only exposes the data visible through ``reads``.
 
-        The copy can safely share the response cache. Each cache entry covers a single service and
-        contains no health check data, so the entry is identical for all clients that may access the
-        service.
+        The copy can share the response cache. An entry covers a single service and has no data of
+        health checks, so it is the same for all clients that may access the service.
         """
         filtered = copy.copy(self)
         filtered.reads = reads

@@ -166,14 +166,7 @@ class OperatorDrain(_DrainDeadline, frozen=True, kw_only=True):
     """The reason to show to other operators."""
 
 
-class RegisterItem(
-    Registration,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="op",
-    tag="register",
-):
+class RegisterItem(Registration, frozen=True, kw_only=True, tag_field="op", tag="register"):
     """A batch item that registers an instance."""
 
     service: Service
@@ -200,36 +193,15 @@ class _InstanceItem(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
         check_incarnation(self.incarnation)
 
 
-class RenewItem(
-    _InstanceItem,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="op",
-    tag="renew",
-):
+class RenewItem(_InstanceItem, frozen=True, kw_only=True, tag_field="op", tag="renew"):
     """A batch item that renews an instance's lease."""
 
 
-class DeregisterItem(
-    _InstanceItem,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="op",
-    tag="deregister",
-):
+class DeregisterItem(_InstanceItem, frozen=True, kw_only=True, tag_field="op", tag="deregister"):
     """A batch item that deregisters an instance."""
 
 
-class SetHealthItem(
-    _InstanceItem,
-    frozen=True,
-    kw_only=True,
-    forbid_unknown_fields=True,
-    tag_field="op",
-    tag="set_health",
-):
+class SetHealthItem(_InstanceItem, frozen=True, kw_only=True, tag_field="op", tag="set_health"):
     """A batch item that sets an instance's health."""
 
     health: Health

@@ -19,11 +19,7 @@ from waypost._server.registry.namespaces import full_name, service_in
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.shared import SharedResponses
 from waypost._server.registry.views.interface import ReadView
-from waypost.model import (
-    ServiceName,
-    validate_instance_id,
-    validate_service,
-)
+from waypost.model import ServiceName, validate_instance_id, validate_service
 
 # The description and the JSON schema of each path parameter that `Call.of` reads.
 PATH_PARAMETERS: Final = {

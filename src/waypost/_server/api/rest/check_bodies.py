@@ -18,7 +18,7 @@ from waypost._base.protocol.health_checks import (
     CheckStatus,
     OpenKind,
 )
-from waypost._server.api.rest.field_types import documented
+from waypost._server.api.rest.field_types import ID_SCHEMA, documented
 from waypost.errors import Invalid
 from waypost.model import Revision, validate_instance_id
 from waypost.model._limits import (
@@ -34,7 +34,6 @@ from waypost.model._limits import (
     TARGET_CHARS_MAX,
 )
 
-CHECK_ID_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$"
 _HEADER_NAME: Final = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"
 _HEADER_VALUE: Final = rf"^[ -~]{{0,{HEADER_CHARS_MAX}}}$"
 _InARow = Meta(extra_json_schema={"minimum": 1, "maximum": IN_A_ROW_MAX})
@@ -186,7 +185,7 @@ class OwnCheck(_CheckDefinition, frozen=True, kw_only=True, forbid_unknown_field
     id: Annotated[
         str,
         documented(
-            "The check id, which must be unique within the instance.", pattern=CHECK_ID_PATTERN
+            "The check id, which must be unique within the instance.", pattern=ID_SCHEMA["pattern"]
         ),
     ]
 

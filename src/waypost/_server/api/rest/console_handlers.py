@@ -161,8 +161,7 @@ async def overview(call: Call) -> Response:
     limit = call.query.number("limit", 50)
     name = call.query.one("name").strip()
     order = call.query.choice("order", ORDERS, "health")
-    is_unfiltered = query == Query(health="any")
-    filters = None if is_unfiltered else query
+    filters = None if query == Query(health="any") else query
     offset = call.query.number("offset")
 
     diagnostics = call.features.diagnostics
@@ -189,7 +188,7 @@ async def applications(call: Call) -> Response:
 async def history(call: Call) -> Response:
     """List the changes to instances and splits, newest first."""
     query = call.query
-    service = call.query.one("service")
+    service = query.one("service")
     request = Inspect(
         "history",
         service=call.service_of(service) if service else "",

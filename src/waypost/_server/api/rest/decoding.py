@@ -56,22 +56,19 @@ def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
         text, _, path = message.partition(" - at `$")
     path = path.rstrip("`").lstrip(".")  # The path is empty for the top-level object.
 
-    missing = _MISSING.fullmatch(text)
-    if missing is not None:
+    if missing := _MISSING.fullmatch(text):
         field = f"{path}.{missing['name']}".lstrip(".")
         return Invalid(f"The field {field!r} is required.", field=field)
 
-    unknown = _UNKNOWN.fullmatch(text)
-    if unknown is not None:
+    if unknown := _UNKNOWN.fullmatch(text):
         return _unknown_field_error(unknown["name"], path, kind)
 
     field = path or "body"
     wrong = _WRONG_VALUE.fullmatch(text)
-    if wrong is not None:
-        allowed = get_args(_type_at(path, kind))
-        if allowed:
-            why = none_of(wrong["value"], sorted(allowed))
-            return Invalid(f"The field {field!r} is invalid. {why}", field=field)
+    if wrong and (allowed := get_args(_type_at(path, kind))):
+        why = none_of(wrong["value"], sorted(allowed))
+        return Invalid(f"The field {field!r} is invalid. {why}", field=field)
+
     subject = f"The field {field!r}" if path else "The request body"
     if is_key:
         subject = f"A key in the field {field!r}"

@@ -51,12 +51,8 @@ class NotReady(Unavailable):
 def problem_of(error: Exception) -> Problem:
     """Convert an error to a ``Problem``, hiding the details of unexpected exceptions."""
     if not isinstance(error, WaypostError):
-        return _problem(
-            500,
-            "internal",
-            "An internal error occurred. See the server log for details.",
-            retryable=False,
-        )
+        detail = "An internal error occurred. See the server log for details."
+        return _problem(500, "internal", detail, retryable=False)
     return _problem(
         status_of(error),
         error.code,
@@ -68,7 +64,6 @@ def problem_of(error: Exception) -> Problem:
 
 
 def error_response(error: Exception) -> BufferedResponse:
-    """Return an HTTP response with the error as a problem document."""
     problem = problem_of(error)
     return BufferedResponse.of(
         _encode(problem), problem.status, PROBLEM_TYPE.encode(), headers_of(error)

@@ -67,11 +67,10 @@ _JSON: Final = [(b"content-type", b"application/json")]
 _encode = msgspec.json.Encoder().encode
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
+_STARTED_AT_ONCE: Final = 100  # Proposing this many batch items and checks takes about 5 ms.
 
 
 # Writes
-
-_STARTED_AT_ONCE: Final = 100  # Proposing this many batch items and checks takes about 5 ms.
 
 
 async def register(call: Call, body: Registration) -> Response:
@@ -288,12 +287,10 @@ async def _encoded_instances(call: Call, rows: list[Row]) -> _PartsAndEtag:
     """Encode the catalog's rows as a JSON array of instances. A large array is cached."""
 
     async def build() -> tuple[_PartsAndEtag, int]:
-        """Return the value for the cache, and its size in bytes."""
         cache = encodings()
         instances = (cache.call(_encode_instance, row) for row in rows)
         parts = compacted(await json_array(instances))
-        size = sum(map(len, parts))
-        return (parts, etag(parts)), size
+        return (parts, etag(parts)), sum(map(len, parts))
 
     if not is_large(rows):
         encoded, _size = await build()
@@ -344,11 +341,7 @@ def has_current(headers: Mapping[str, str], tag: str) -> bool:
 
 
 async def watch(call: Call) -> EventStream:
-    """Stream changes to the client as server-sent events.
-
-    The stream starts with a snapshot or, if the client is resuming, with the changes that the
-    client has missed.
-    """
+    """Stream a snapshot, or the changes that a resuming client has missed, and all later ones."""
     services = frozenset(map(call.service_of, call.query.all("service")))
     resumed = call.request.headers.get("last-event-id")
     if resumed is None:
@@ -391,10 +384,7 @@ async def healthz(call: Call) -> Response:  # noqa: ARG001
 
 
 async def readyz(call: Call) -> Response:
-    """Report whether the node accepts writes.
-
-    A node is ready if it has a leader and a working disk and has caught up with the log.
-    """
+    """Report whether the node has a leader and a working disk, and has caught up."""
     is_ready, why = call.registry.node.is_ready()
     if not is_ready:
         raise NotReady(with_cause("The node is not ready", why))
@@ -402,7 +392,6 @@ async def readyz(call: Call) -> Response:
 
 
 async def metrics(call: Call) -> Response:
-    """Return the node's metrics in the Prometheus text format."""
     own = (*call.state.metrics.metrics(), metric("waypost_http_streams", call.state.streams.open))
     of_services = await call.features.diagnostics.service_metrics()
     text = await exposition([*call.registry.metrics.collect(), *of_services, *own])

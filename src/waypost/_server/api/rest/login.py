@@ -101,8 +101,7 @@ async def log_in(call: Call, body: LoginBody) -> Response:
     request = call.request
     principal = PRINCIPAL.get()
 
-    refusal = _login_refusal(features, request)
-    if refusal:
+    if refusal := _login_refusal(features, request):
         raise failed(request, Rejected(refusal))
     if principal is None or principal.sha256 != _hash_of(body):
         raise failed(request, Unauthenticated(UNKNOWN_TOKEN))
@@ -206,8 +205,7 @@ def _hash_of(body: LoginBody) -> bytes:
     """
     value = _ASSIGNMENT.split(body.token, maxsplit=1)[-1]
     text = value.strip().removesuffix(";").strip("'\"").strip().removeprefix("waypost://")
-    mistake = _mistake_in(text)
-    if mistake:
+    if mistake := _mistake_in(text):
         raise Unauthenticated(mistake)
 
     token = text.rpartition("@")[0] or text

@@ -431,30 +431,28 @@ _ROLLOUT_OPERATIONS: Final = (
         body=traffic.ActionBody,
         responses={200: RolloutStatus},
     ),
-    Operation(
-        method="GET",
-        path=READY_PREFIX + "{service}",
-        handler=traffic.get_readiness,
-        summary="Check that an instance is healthy and its version is accepted",
-        access=Access.RESOLVE,
-        description="Pass one or both parameters. Until the instance is ready, the status is 503 "
-        "with the reason. Agents also serve this path, without a cache.",
-        parameters=(
-            Parameter("version", "Only consider instances with this version."),
-            Parameter("instance", "Only consider instances with this id, host or `host:port`."),
+    _read(
+        READY_PREFIX + "{service}",
+        traffic.get_readiness,
+        "Check that an instance is healthy and its version is accepted",
+        Access.RESOLVE,
+        ReadyStatus,
+        Parameter("version", "Only consider instances with this version."),
+        Parameter("instance", "Only consider instances with this id, host or `host:port`."),
+        description=(
+            "Pass one or both parameters. Until the instance is ready, the status is 503 "
+            "with the reason. Agents also serve this path, without a cache."
         ),
-        responses={200: ReadyStatus},
     ),
 )
 _SERVICE_OPERATIONS: Final = (
-    Operation(
-        method="GET",
-        path=SERVICES_PATH,
-        handler=handlers.list_services,
-        summary="List all services",
-        access=Access.FILTERED,
-        parameters=(_SITE,),
-        responses={200: ServicesResponse},
+    _read(
+        SERVICES_PATH,
+        handlers.list_services,
+        "List all services",
+        Access.FILTERED,
+        ServicesResponse,
+        _SITE,
     ),
     Operation(
         method="GET",
@@ -554,14 +552,13 @@ _SERVICE_OPERATIONS: Final = (
         is_body_optional=True,
         responses={200: DrainReport},
     ),
-    Operation(
-        method="GET",
-        path=f"{_INSTANCE}/drain",
-        handler=handlers.preview_drain,
-        summary="Find out where the calls would go if an instance were drained",
-        access=Access.RESOLVE,
+    _read(
+        f"{_INSTANCE}/drain",
+        handlers.preview_drain,
+        "Find out where the calls would go if an instance were drained",
+        Access.RESOLVE,
+        Fallback,
         description="The `kind` is empty for an instance that is unknown or already out of use.",
-        responses={200: Fallback},
     ),
     Operation(
         method="PUT",
@@ -599,12 +596,18 @@ _SERVICE_OPERATIONS: Final = (
         body=Batch,
         responses={200: BatchReport},
     ),
-    Operation(
-        method="GET",
-        path="/api/v1/watch",
-        handler=handlers.watch,
-        summary="Watch services as server-sent events",
-        access=Access.RESOLVE,
+    _read(
+        "/api/v1/watch",
+        handlers.watch,
+        "Watch services as server-sent events",
+        Access.RESOLVE,
+        "text/event-stream",
+        Parameter(
+            "service",
+            "A service to watch. Omit it to watch all services that the token may resolve.",
+            is_repeatable=True,
+        ),
+        Parameter("since", "Send the changes after this revision.", _WHOLE_NUMBER),
         description=(
             "The stream starts with a `snapshot` event, which has the `revision` and "
             "all `instances` regardless of health. Each `change` event is a "
@@ -616,26 +619,16 @@ _SERVICE_OPERATIONS: Final = (
             "them. A slow reader receives the latest state instead of every change, and "
             "is disconnected if it reads nothing for 30 seconds."
         ),
-        parameters=(
-            Parameter(
-                "service",
-                "A service to watch. Omit it to watch all services that the token may resolve.",
-                is_repeatable=True,
-            ),
-            Parameter("since", "Send the changes after this revision.", _WHOLE_NUMBER),
-        ),
-        responses={200: "text/event-stream"},
     ),
 )
 _CHECK_OPERATIONS: Final = (
-    Operation(
-        method="GET",
-        path=f"{_INSTANCE}/checks",
-        handler=handlers.list_checks,
-        summary="List the health checks of an instance",
-        access=Access.RESOLVE,
+    _read(
+        f"{_INSTANCE}/checks",
+        handlers.list_checks,
+        "List the health checks of an instance",
+        Access.RESOLVE,
+        ChecksResponse,
         description=_CHECK_DETAILS,
-        responses={200: ChecksResponse},
     ),
     Operation(
         method="PUT",
@@ -647,14 +640,13 @@ _CHECK_OPERATIONS: Final = (
         body=CheckBody,
         responses={200: Done},
     ),
-    Operation(
-        method="GET",
-        path=_CHECK,
-        handler=handlers.show_check,
-        summary="Get a health check and its latest result",
-        access=Access.RESOLVE,
+    _read(
+        _CHECK,
+        handlers.show_check,
+        "Get a health check and its latest result",
+        Access.RESOLVE,
+        CheckView,
         description=_CHECK_DETAILS,
-        responses={200: CheckView},
     ),
     Operation(
         method="DELETE",
@@ -731,71 +723,53 @@ _GATEWAY_OPERATIONS: Final = (
     ),
 )
 _NODE_OPERATIONS: Final = (
-    Operation(
-        method="GET",
-        path="/api/v1/status",
-        handler=handlers.status,
-        summary="Get the status of this node",
-        access=Access.TOKEN,
-        responses={200: NodeStatus},
+    _read(
+        "/api/v1/status", handlers.status, "Get the status of this node", Access.TOKEN, NodeStatus
     ),
-    Operation(
-        method="GET",
-        path="/api/v1/snapshot",
-        handler=handlers.snapshot,
-        summary="Download a backup of the registry",
-        access=Access.ADMIN,
+    _read(
+        "/api/v1/snapshot",
+        handlers.snapshot,
+        "Download a backup of the registry",
+        Access.ADMIN,
+        SNAPSHOT_TYPE,
+        Parameter(
+            "consistency",
+            "'default' backs up this node's local data. 'linearizable' includes every write "
+            "acknowledged before the request.",
+            {"type": "string", "enum": list(handlers.CONSISTENCIES), "default": "default"},
+        ),
         description=(
             "Restore the file with `waypost snapshot restore`. Without a quorum, only "
             "`consistency=default` works."
         ),
-        parameters=(
-            Parameter(
-                "consistency",
-                "'default' backs up this node's local data. 'linearizable' includes every write "
-                "acknowledged before the request.",
-                {"type": "string", "enum": list(handlers.CONSISTENCIES), "default": "default"},
-            ),
-        ),
-        responses={200: SNAPSHOT_TYPE},
     ),
-    Operation(
-        method="GET",
-        path="/healthz",
-        handler=handlers.healthz,
-        summary="Check that the process is alive",
-        access=Access.PUBLIC,
+    _read(
+        "/healthz",
+        handlers.healthz,
+        "Check that the process is alive",
+        Access.PUBLIC,
+        Alive,
         description="If the node does not respond, restart it.",
-        responses={200: Alive},
     ),
-    Operation(
-        method="GET",
-        path="/readyz",
-        handler=handlers.readyz,
-        summary="Check that the node accepts writes",
-        access=Access.PUBLIC,
+    _read(
+        "/readyz",
+        handlers.readyz,
+        "Check that the node accepts writes",
+        Access.PUBLIC,
+        Ready,
         description=(
             "The status is 503 unless the cluster has a leader, and the node has a "
             "working disk and has caught up with the log. A secured registry responds "
             "to this check and to `/healthz` with one word of plain text."
         ),
-        responses={200: Ready},
     ),
-    Operation(
-        method="GET",
-        path="/metrics",
-        handler=handlers.metrics,
-        summary="Get Prometheus metrics",
-        access=Access.FILTERED,
-        responses={200: CONTENT_TYPE},
-    ),
-    Operation(
-        method="GET",
-        path="/openapi.json",
-        handler=handlers.openapi,
-        summary="Get the OpenAPI document",
-        access=Access.TOKEN,
-        responses={200: "application/json"},
+    _read("/metrics", handlers.metrics, "Get Prometheus metrics", Access.FILTERED, CONTENT_TYPE),
+    _read(
+        "/openapi.json",
+        handlers.openapi,
+        "Get the OpenAPI document",
+        Access.TOKEN,
+        "application/json",
     ),
 )
 

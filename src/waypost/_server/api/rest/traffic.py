@@ -142,8 +142,7 @@ async def put_override(call: Call, body: OverrideBody) -> Response:
 
 
 async def drop_override(call: Call) -> Response:
-    all_fields = get_args(OverrideField)
-    return await _override(call, OperatorValues(), reset=all_fields)
+    return await _override(call, OperatorValues(), reset=get_args(OverrideField))
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:
