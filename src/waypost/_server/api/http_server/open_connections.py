@@ -142,13 +142,15 @@ class HttpConnections:
         self._update_order()
 
         is_full = len(self.open) >= CONNECTIONS_MAX
-        has_too_many_idle = len(idle) >= self._files.max // IDLE_FILES_DIVISOR
         is_network_full = (
             tracker.is_enforced and idle.size_of(network) >= tracker.limits.connections
         )
         if is_network_full:
             idle.pop(network).evict()
-        elif idle and (is_full or has_too_many_idle):
+        elif idle and (is_full or self._has_too_many_idle()):
             idle.pop().evict()
 
         return len(self.open) < CONNECTIONS_MAX and self._files.admit("http")
+
+    def _has_too_many_idle(self) -> bool:
+        return len(self._idle) >= self._files.max // IDLE_FILES_DIVISOR
