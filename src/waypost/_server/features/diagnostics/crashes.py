@@ -171,6 +171,14 @@ class _FailedStarts:
         return self._node.writes.cluster_ms(self._node.clock())
 
 
+def _put_newest[T](by_service: dict[ServiceName, T], name: ServiceName, value: T) -> None:
+    """Store a service's value, and forget the least recently stored one beyond the limit."""
+    by_service.pop(name, None)
+    by_service[name] = value
+    if len(by_service) > _SERVICES_MAX:
+        del by_service[next(iter(by_service))]
+
+
 class _Loss(NamedTuple):
     """One crash of an instance."""
 
@@ -181,7 +189,7 @@ class _Loss(NamedTuple):
     at_ms: int
     time_ms: int  # The Unix time of the crash. `at_ms` is its cluster time.
     instances_left: int  # The number of instances that the service had without this one.
-    is_replaced: bool  # Whether another instance has taken the place of this one.
+    is_replaced: bool
     repeats: int  # The crashes in a row of this version on this host.
     version: str
     first_crash_ms: int  # The time of the first of the crashes that `repeats` counts.
@@ -201,12 +209,8 @@ class _Arrivals:
         """Add the registrations in a log entry, and forget the services that it has emptied."""
         for name, kind, _author, row in applied.entry.changes:
             if kind == "up":
-                # Remove and add the key, so that the dict stays ordered by the latest arrival.
-                earlier = self._by_service.pop(name, [])[-_LOSSES_MAX:]
-                self._by_service[name] = [*earlier, (catalog.now_ms, row)]
-                if len(self._by_service) > _SERVICES_MAX:
-                    oldest = next(iter(self._by_service))
-                    del self._by_service[oldest]
+                earlier = self._by_service.get(name, [])[-_LOSSES_MAX:]
+                _put_newest(self._by_service, name, [*earlier, (catalog.now_ms, row)])
             elif kind == "down" and not catalog.service(name):
                 self._by_service.pop(name, None)
 
@@ -300,13 +304,8 @@ class Losses:
             first_crash_ms=first_crash_ms,
         )
 
-        # Remove and add the key, so that the dict stays ordered by the latest crash.
-        self._losses.pop(instance.service, None)
         others = [other for other in losses if other not in restarted]
-        self._losses[instance.service] = [*others, loss][-_LOSSES_MAX:]
-        if len(self._losses) > _SERVICES_MAX:
-            oldest = next(iter(self._losses))
-            del self._losses[oldest]
+        _put_newest(self._losses, instance.service, [*others, loss][-_LOSSES_MAX:])
 
     def _recent(self, name: ServiceName, now_ms: int) -> list[_Loss]:
         return [loss for loss in self._losses.get(name, ()) if now_ms - loss.at_ms < _RETAINED_MS]

@@ -44,11 +44,8 @@ class DiskSpace:
     def _tick(self, directory: str) -> None:
         # A hung disk must block neither the event loop nor more than one thread.
         is_idle = self._measuring is None or self._measuring.done()
-        if not is_idle:
-            return
-
         now_ns = self._node.clock()
-        if now_ns >= self._measure_at_ns:
+        if is_idle and now_ns >= self._measure_at_ns:
             self._measure_at_ns = now_ns + _MEASURE_NS
             task = asyncio.create_task(self._measure(directory))
             self._measuring = self._node.problems.watch(task, "check of the disk space")

@@ -64,7 +64,6 @@ def located(instance: Instance) -> str:
 
 
 def explain_fault(instance: Instance, fault: InstanceFault) -> str:
-    """Describe the fault that the calls to an instance show."""
     if fault.kind == "slow":
         return f"{located(instance)} is much slower than the others (over {fault.detail})."
     if fault.kind == "silent":

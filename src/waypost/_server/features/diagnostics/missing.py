@@ -43,8 +43,6 @@ _decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[_Call]]).decode
 
 
 class MissingServices:
-    """The services that are down without having an instance."""
-
     def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
         self._node = node
         self._view = view
@@ -92,7 +90,7 @@ class MissingServices:
     def crash_of(self, name: ServiceName) -> Crash | None:
         """Return the crash of a service's last instance, unless it has been repaired."""
         node = self._node
-        crash = self._node.catalog.crashes.get(name)
+        crash = node.catalog.crashes.get(name)
         # Check the age here, because the catalog drops an old crash only at its next write.
         if crash is None or node.writes.cluster_ms(node.clock()) >= crash.at_ms + CRASH_MS:
             return None
@@ -131,8 +129,8 @@ class MissingServices:
 
         had_calls = bool(self._own)
         self._own = own
-        if had_calls or self._own:  # An empty list is sent once, to withdraw the earlier calls.
-            self._channel.broadcast(msgspec.msgpack.encode((self._node.name, self._own)))
+        if had_calls or own:  # An empty list is sent once, to withdraw the earlier calls.
+            self._channel.broadcast(msgspec.msgpack.encode((self._node.name, own)))
 
         self._merge_relayed(now_s)
 

@@ -70,11 +70,8 @@ class RecentIncrease:
         while samples and now_ns - samples[0].at_ns > WINDOW_NS:
             self._before_window = samples.popleft().total
 
-        if samples:
-            latest = samples[-1]
-            is_due = count != latest.total and now_ns - latest.at_ns >= _SAMPLE_NS
-        else:
-            is_due = True
+        latest = samples[-1] if samples else None
+        is_due = latest is None or (count != latest.total and now_ns - latest.at_ns >= _SAMPLE_NS)
         if is_due:
             samples.append(_Sample(now_ns, count))
 
@@ -104,7 +101,7 @@ class Monitor:
         )
         self._rollouts = rollouts
 
-        self._survey_at_ns = 0  # The earliest time for the next survey.
+        self._survey_at_ns = 0
         self._is_surveying = False
         self._elections = RecentIncrease(lambda: node.engine.trace.elections)
         self._expired = RecentIncrease(lambda: node.liveness.evicted_count)
@@ -195,17 +192,10 @@ def _is_short_of_files(limit: int) -> bool:
     free_needed = round((1 - FILES_SHARE) * _FILE_SAMPLES)
     free = 0
     for sample in range(_FILE_SAMPLES, 0, -1):
-        descriptor = limit * sample // _FILE_SAMPLES - 1
-        if not _is_open(descriptor):
+        try:
+            os.fstat(limit * sample // _FILE_SAMPLES - 1)
+        except OSError:
             free += 1
         if free >= free_needed:
             return False
-    return True
-
-
-def _is_open(descriptor: int) -> bool:
-    try:
-        os.fstat(descriptor)
-    except OSError:
-        return False
     return True

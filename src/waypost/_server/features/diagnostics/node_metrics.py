@@ -15,7 +15,7 @@ from waypost._base.protocol.native.diagnostics import ServiceHealth
 from waypost._base.protocol.problems import KINDS
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
-from waypost._server.registry.metrics import Metric, metric
+from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.fd_limits import Files
@@ -26,14 +26,16 @@ SERVICES_MAX: Final = 500
 
 
 def metrics_of(registry: NodeRegistry) -> list[Metric]:
-    """Return the node, consensus and process metrics."""
     node = registry.node
     status = registry.status(with_problems=False)
     ending_tokens = sum(left_ms < WARN_OF_END_MS for left_ms in tokens_left_ms(node).values())
     catalog = node.catalog
 
+    problem_counts = Counter(problem.kind for problem in node.problems.current())
+    problems = [({"kind": kind}, float(problem_counts[kind])) for kind in KINDS]
+
     return [
-        _problem_metric(node),
+        metric("waypost_problems", problems),
         *_consensus_metrics(node),
         *_of_process(),
         metric("waypost_leases_expired_total", node.liveness.evicted_count),
@@ -56,18 +58,11 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
     ]
 
 
-def _problem_metric(node: Node) -> Metric:
-    counts = Counter(problem.kind for problem in node.problems.current())
-    samples = [({"kind": kind}, float(counts[kind])) for kind in KINDS]
-    return metric("waypost_problems", samples)
-
-
 def _load_metrics(node: Node, files: Files) -> list[Metric]:
     """Return the metrics that show how busy the node is and how much work it rejects."""
     syncs, sync_s = node.engine.syncs
-    shed: list[tuple[dict[str, str], float]] = [
-        ({"kind": kind}, float(count)) for kind, count in node.admission.shed.items()
-    ]
+    shed: Samples = [({"kind": kind}, float(count)) for kind, count in node.admission.shed.items()]
+    refused = [({"protocol": name}, float(count)) for name, count in files.refused.items()]
 
     return [
         metric("waypost_commands_total", node.commands_applied),
@@ -78,10 +73,7 @@ def _load_metrics(node: Node, files: Files) -> list[Metric]:
         metric("waypost_watch_coalesced_total", node.observers.watches.coalesced),
         metric("waypost_shed_total", shed),
         metric("waypost_files_max", files.max),
-        metric(
-            "waypost_connections_refused_total",
-            [({"protocol": protocol}, float(count)) for protocol, count in files.refused.items()],
-        ),
+        metric("waypost_connections_refused_total", refused),
     ]
 
 
@@ -158,8 +150,7 @@ def _of_process() -> list[Metric]:
             # Since Linux 6.2, the size is the number of entries. Listing thousands of them is slow.
             files = Path("/proc/self/fd")
             values["open_fds"] = files.stat().st_size or len(os.listdir(files))  # noqa: PTH208
-            _size, resident, *_ = Path("/proc/self/statm").read_text().split()
-            pages = int(resident)
-            values["resident_memory_bytes"] = pages * os.sysconf("SC_PAGE_SIZE")
+            _size, resident_pages, *_ = Path("/proc/self/statm").read_text().split()
+            values["resident_memory_bytes"] = int(resident_pages) * os.sysconf("SC_PAGE_SIZE")
 
     return [metric(f"process_{name}", value) for name, value in values.items()]

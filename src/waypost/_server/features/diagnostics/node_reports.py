@@ -94,7 +94,7 @@ class NodeReports:
         """
         node = self._node
         engine = node.engine
-        status = node.engine.member_status
+        status = engine.member_status
         report = NodeReport(
             name=node.name,
             role=engine.status.role,
@@ -161,7 +161,6 @@ class NodeReports:
         Event timestamps are converted to Unix time on this node's clock.
         """
         node = self._node
-        peers = node.peers
         to_unix_ms = node.wall_ms() - monotonic() * 1000
         request = msgspec.msgpack.encode((topic, subject))
 
@@ -187,7 +186,7 @@ class NodeReports:
                 return report
             return None
 
-        names = [member.name for member in peers.members()] or [node.name]
+        names = [member.name for member in node.peers.members()] or [node.name]
         reports = await asyncio.gather(*map(fetch_report, names))
         return [report for report in reports if report is not None]
 

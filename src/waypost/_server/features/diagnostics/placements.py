@@ -91,10 +91,7 @@ class _Difference(NamedTuple):
 
 
 class _Comparison:
-    """Compares one application's record with the catalog, which lists the replicas that run.
-
-    ``losses`` holds the recent crashes of service instances. It is only used to find crash loops.
-    """
+    """Compares one application's record with the catalog, which lists the replicas that run."""
 
     def __init__(
         self,
@@ -105,7 +102,7 @@ class _Comparison:
         now_ms: int,
     ) -> None:
         self._catalog = catalog
-        self._service_crashes = losses
+        self._losses = losses
         self._has_lost_paths = has_lost_paths
         self._record = stored.record
         self._written_ms = stored.written_ms
@@ -113,7 +110,6 @@ class _Comparison:
         self._is_deploying = is_deploying(stored, now_ms)
 
     def application(self) -> Steps[ApplicationHealth]:
-        """Return the state of every placement of the application."""
         placements = list[PlacementHealth]()
         for name, program in self._record.programs.items():
             if self._is_declared(program):
@@ -142,23 +138,18 @@ class _Comparison:
         if is_move_interrupted:
             program = _on_former_machines(program)
 
-        by_machine = yield from self._replicas_by_machine(program)
-        latest_runs = self._latest_job_runs(program)
+        by_machine = {machine: list[Replica]() for machine in program.machines}
+        for replica in replicas_of(self._catalog, program):
+            by_machine.setdefault(replica.machine, []).append(replica)
+            yield
 
+        latest_runs = self._latest_job_runs(program)
         placements = list[PlacementHealth]()
         for machine, replicas in by_machine.items():
             latest_run = latest_runs.get(machine)
             placements.append(self._judge(name, program, machine, replicas, latest_run))
             yield
         return placements
-
-    def _replicas_by_machine(self, program: RecordedProgram) -> Steps[dict[str, list[Replica]]]:
-        """Group a program's replicas. A recorded machine without any gets an empty list."""
-        by_machine = {machine: list[Replica]() for machine in program.machines}
-        for replica in replicas_of(self._catalog, program):
-            by_machine.setdefault(replica.machine, []).append(replica)
-            yield
-        return by_machine
 
     def _latest_job_runs(self, program: RecordedProgram) -> dict[str, Run]:
         """Return a job's latest ended run on each machine, or nothing for other programs."""
@@ -262,8 +253,8 @@ class _Comparison:
 
     def _keeps_crashing(self, program: RecordedProgram, machine: str) -> bool:
         if program.kind == "service":
-            streaks = self._service_crashes.failed_starts.loops(program.service)
-            crashes = self._service_crashes.loops(program.service)
+            streaks = self._losses.failed_starts.loops(program.service)
+            crashes = self._losses.loops(program.service)
             names = [streak.confirmation.machine for streak in streaks]
             names += [machine_of_instance(crash.id, crash.version) for crash in crashes]
         else:
@@ -296,18 +287,16 @@ def _on_former_machines(program: RecordedProgram) -> RecordedProgram:
 def _groups_of(program: RecordedProgram, replicas: list[Replica]) -> list[ReplicaGroup]:
     counts = Counter[tuple[str, ReplicaState]]()
     for replica in replicas:
-        counts[replica.version, _state_of(program, replica)] += 1
+        if replica.is_silent:
+            counts[replica.version, "silent"] += 1
+        elif program.kind == "service":
+            counts[replica.version, replica.health] += 1
+        else:  # Nothing checks the health of a worker or a job.
+            counts[replica.version, "running"] += 1
 
     return [
         ReplicaGroup(version, state, counts[version, state]) for version, state in sorted(counts)
     ]
-
-
-def _state_of(program: RecordedProgram, replica: Replica) -> ReplicaState:
-    if replica.is_silent:
-        return "silent"
-    # Nothing checks the health of a worker or a job.
-    return replica.health if program.kind == "service" else "running"
 
 
 def _summary_of(groups: list[ReplicaGroup]) -> PlacementState:

@@ -49,8 +49,6 @@ _LISTED_MAX: Final = 5  # The running processes that a list of all programs show
 
 
 class _Verdict(NamedTuple):
-    """The state of a program."""
-
     state: ProgramState
     why: str = ""  # An explanation with advice, if the state is a problem.
 
@@ -59,13 +57,6 @@ def _failure_of(ended: Run) -> str:
     """Return how a run has failed, as the end of a sentence, or "" if it has succeeded."""
     is_lost = ended.exit_code is None and not ended.failure
     return _LOST if is_lost else ended.failure
-
-
-def _count_steady_replicas(running: list[Run], ended: list[Run], now_ms: int) -> int:
-    """Return the number of replicas that count toward a worker's minimum."""
-    if not _latest_failure(ended):
-        return len(running)
-    return sum(now_ms - run.since_ms >= STEADY_MS for run in running)
 
 
 def _judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> _Verdict:
@@ -185,7 +176,6 @@ class _GraceTimers:
             self.started_ns.pop(name, None)
 
     def has_expired(self, name: ServiceName) -> bool:
-        """Return True if a program's fault has lasted for ``GRACE_NS``."""
         started_ns = self.started_ns.get(name)
         return started_ns is not None and self._node.clock() - started_ns >= GRACE_NS
 
@@ -271,9 +261,10 @@ class ProgramStates:
     def _judge_worker(
         self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
     ) -> _Verdict:
-        """Judge a worker that needs ``minimum`` replicas."""
         now_ms = self._now_ms()
-        steady = _count_steady_replicas(running, ended, now_ms)
+        steady = len(running)
+        if _latest_failure(ended):
+            steady = sum(now_ms - run.since_ms >= STEADY_MS for run in running)
         self._grace.update(name, has_fault=steady < minimum)
 
         loop_crashes = worker_loops(self._node.catalog, name, now_ms)
@@ -323,7 +314,6 @@ def _may_reconnect(ended: Run) -> bool:
 
 
 def _view(run: Run, *, is_running: bool) -> ProgramRun:
-    """Return a run in the form in which the APIs show it."""
     view = ProgramRun(
         run.id, run.host, run.version, "running", run.time_ms, run.exit_code, failure=""
     )
@@ -332,5 +322,5 @@ def _view(run: Run, *, is_running: bool) -> ProgramRun:
 
     failure = _failure_of(run)
     if not failure:
-        return replace(view, state="ended", failure=failure)
+        return replace(view, state="ended")
     return replace(view, state="failed" if run.failure else "lost", failure=failure)

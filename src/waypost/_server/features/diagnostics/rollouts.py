@@ -24,7 +24,6 @@ from waypost.model import ServiceName
 # A rollback is reported for at least this long, so that its alert reaches a person.
 RECENT_MS: Final = 900_000
 
-_STATES: Final[tuple[RolloutState, ...]] = get_args(RolloutState)
 _MESSAGES: Final = {
     "RolloutRolledBack": "The rollout of {} was rolled back.",
     "RolloutPaused": "The rollout of {} is paused.",
@@ -68,7 +67,7 @@ def _add_progress(
 ) -> None:
     """Add the state, the step and the traffic share of a rollout to the samples by metric name."""
     labels = {"service": service, "version": status.version}
-    for state in _STATES:
+    for state in get_args(RolloutState):
         is_current = state == status.state
         samples["waypost_rollout_state"].append((labels | {"state": state}, float(is_current)))
 

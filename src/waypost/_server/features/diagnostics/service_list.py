@@ -76,20 +76,6 @@ def _least_healthy(service: ServiceHealth) -> tuple[float, ...]:
     )
 
 
-def _causes_first(depth_of: Callable[[str], int]) -> Callable[[ServiceHealth], Any]:
-    """Return the sort key by health in which a service follows its failing dependencies.
-
-    ``depth_of`` returns the length of the longest chain of failing services that a service calls.
-    """
-
-    def key(service: ServiceHealth) -> tuple[float, ...]:
-        depth = depth_of(service.service)
-        is_failing = depth > 0 or bool(service.cause) or service.state == "down"
-        return not is_failing, depth, *_least_healthy(service)
-
-    return key
-
-
 def _highest(figure: str) -> Callable[[ServiceHealth], float]:
     """Return the sort key that lists the highest value of a traffic figure first."""
 
@@ -152,7 +138,6 @@ class ServiceList:
         # The result of `_query` by service. The web console repeats its query every second.
         self._matches: dict[str, _Match] = {}
 
-        self._rank_of = _causes_first(problems.depth_of)
         # The latest row of each usable service that has not changed since it was listed.
         self._rows: dict[str, ServiceRow] = {}
 
@@ -196,7 +181,6 @@ class ServiceList:
         return list(dict.fromkeys(names))
 
     async def worst_first(self, names: list[str]) -> list[ServiceHealth]:
-        """Return the states of the named services, in the order by health."""
         return [row.health async for row in cooperatively(await self.rows(names))]
 
     async def rows(
@@ -250,6 +234,12 @@ class ServiceList:
         if health.pickable and basis is not None and basis == self._basis_of(name):
             self._rows[name] = row
         return row
+
+    def _rank_of(self, service: ServiceHealth) -> tuple[float, ...]:
+        """Return the sort key by health in which a service follows its failing dependencies."""
+        depth = self._problems.depth_of(service.service)
+        is_failing = depth > 0 or bool(service.cause) or service.state == "down"
+        return not is_failing, depth, *_least_healthy(service)
 
     async def health_of(self, name: str) -> ServiceHealth:
         """Return a service's state, with the failing dependencies that the principal may see."""

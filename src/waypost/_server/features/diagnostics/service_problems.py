@@ -183,7 +183,12 @@ class ServiceProblems:
         self, problems: list[NodeProblem], shows: Shows, *, with_private: bool
     ) -> Iterator[NodeProblem]:
         """Yield the problems, with details added to the first one of each unhealthy service."""
-        root_causes = self._root_causes()
+        root_causes = {
+            dependency
+            for name in self._traffic.call_health.failing
+            for dependency in self.dependencies.get(name, ())
+        }
+
         explained = set[ServiceName]()
         for problem in problems:
             name = problem.service
@@ -196,13 +201,6 @@ class ServiceProblems:
             # As a warning, a root cause would be listed after the errors of its callers.
             severity = "error" if name in root_causes else problem.severity
             yield replace(problem, message=message, severity=severity)
-
-    def _root_causes(self) -> set[ServiceName]:
-        """Return the dependencies of the services whose calls fail."""
-        root_causes = set[ServiceName]()
-        for name in self._traffic.call_health.failing:
-            root_causes.update(self.dependencies.get(name, ()))
-        return root_causes
 
     def _with_details(self, problem: NodeProblem, shows: Shows, *, with_private: bool) -> str:
         """Return a problem's message, followed by the details of its service's judgment."""
@@ -220,7 +218,12 @@ class ServiceProblems:
         if self._node.is_cut_off:
             return
 
-        deployed = self._deployed_services()
+        deployed = {
+            program.service
+            for stored in self._node.catalog.applications.values()
+            for program in stored.record.programs.values()
+        }
+
         crashed_and_deployed = list[ServiceName]()
         by_reason = defaultdict[Reason | None, list[ServiceName]](list)
         for name, judgment in self.judgments.items():
@@ -250,14 +253,7 @@ class ServiceProblems:
             rank=self.depth_of,  # Root causes are the first to get problems of their own.
         )
 
-    def _deployed_services(self) -> set[ServiceName]:
-        services = set[ServiceName]()
-        for stored in self._node.catalog.applications.values():
-            services.update(program.service for program in stored.record.programs.values())
-        return services
-
     def _call_problems(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
-        """Yield the problems of the services whose calls fail."""
         notes = dict[ServiceName, str]()
         shows_identity = visible_identities(self._node).shows
         for service, identity in self._traffic.call_health.failing.items():
@@ -300,8 +296,7 @@ class ServiceScan:
         self._node = node
         self._states = states
         self._problems = problems
-        # The services that still have to be judged.
-        self._queued = set(node.catalog.services.by_name)
+        self._queued = set(node.catalog.services.by_name)  # They still have to be judged.
         self._due = set[ServiceName]()  # The services that are left for the scan in progress.
         self._resting = set[ServiceName]()
         self._rested_ticks = 0
@@ -329,7 +324,6 @@ class ServiceScan:
         self._queued.update(may_gain_problem, may_lose_problem)
 
     def on_tick(self) -> None:
-        """Continue the scan in the background."""
         if self._pause_ticks:
             self._rest()
         else:

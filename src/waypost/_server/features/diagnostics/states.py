@@ -224,8 +224,7 @@ class ServiceStates:
         if name in catalog.crashes or self.losses.has_any(name) or self._faults.is_candidate(name):
             return None
         return (
-            catalog.service_revision(name),
-            catalog.checks.revision_of(name),
+            self._revisions(name),
             catalog.routing(name),
             self._minimum_of(name),
             self._traffic.store.troubled_summary(name),
@@ -282,7 +281,6 @@ class ServiceStates:
     def _judge_unusable(
         self, health: ServiceHealth, instances: InstanceSummary, notes: dict[InstanceId, str]
     ) -> _Verdict:
-        """Judge a service that has no usable instance."""
         cause = self._missing.cause_of(health.service)
         if not health.instances and self.losses.failed_starts.loops(health.service):
             cause = "crashed"
