@@ -270,14 +270,13 @@ class ConfigurationOperations:
         if viewed_namespace(applicant.grants):
             return await self._diff_in_namespace(request.configuration, applicant)
         if applicant.grants.viewer:
-            # A viewer sees the changes that an admin would make. ``_check_writes`` is skipped,
+            # A viewer sees the changes that an admin would make. ``_checked`` is skipped,
             # because it would judge them by the viewer's own rights.
             as_admin = Applicant(applicant.identity, Grants(admin=True))
             command, changes, result = await self._plan(request.configuration, as_admin)
         else:
             command, changes, result = await self._plan(request.configuration, applicant)
-            origins = await self._check_writes(command, changes, requires_variables=False)
-            command = _with_origins(command, origins)
+            command = await self._checked(command, changes, requires_variables=False)
 
         refusal = "" if request.anyway else await self._refusal_of(command, changes)
         return replace(result, refusal=refusal) if refusal else result
@@ -311,8 +310,7 @@ class ConfigurationOperations:
     ) -> ConfigurationResult:
         """Check the changes, and commit them if there are any."""
         command, changes, result = await self._plan(request.configuration, applicant)
-        origins = await self._check_writes(command, changes, requires_variables=True)
-        command = _with_origins(command, origins)
+        command = await self._checked(command, changes, requires_variables=True)
 
         refusal = "" if request.anyway else await self._refusal_of(command, changes)
         if refusal:
@@ -428,15 +426,15 @@ class ConfigurationOperations:
                 service = replace(service, rollout=replace(service.rollout, **url))
         return service
 
-    async def _check_writes(
+    async def _checked(
         self, command: Apply, changes: list[EntryChange], *, requires_variables: bool
-    ) -> dict[str, str]:
+    ) -> Apply:
         """Check that the principal may store the new mutual TLS settings, trust rules and webhooks.
 
         With ``requires_variables``, a webhook whose URL should come from a variable must have one.
 
         Returns:
-            The origin (see ``_WebhookOrigins``) of each service that is written, by name.
+            The command, with the origin (see ``_WebhookOrigins``) of each service that is written.
         """
         if newly_enforced := self._newly_enforced(command):
             with _naming_entry(("services", newly_enforced[0])):
@@ -444,7 +442,7 @@ class ConfigurationOperations:
 
         stored = self._node.catalog.declarations.services
         webhooks = _WebhookOrigins(self._webhooks)
-        origins = dict[str, str]()
+        services = dict(command.services)
         for change in _stored_by(changes):
             name = change.name
             with _naming_entry(change.key):
@@ -455,15 +453,9 @@ class ConfigurationOperations:
                     service = command.services[name]
                     if requires_variables:
                         _require_variables(service)
-                    origins[name] = await webhooks.origin_for(service, stored.get(name))
-        return origins
-
-
-def _with_origins(command: Apply, origins: dict[str, str]) -> Apply:
-    services = dict(command.services)
-    for name, origin in origins.items():
-        services[name] = replace(services[name], origin=origin)
-    return replace(command, services=services)
+                    origin = await webhooks.origin_for(service, stored.get(name))
+                    services[name] = replace(service, origin=origin)
+        return replace(command, services=services)
 
 
 def _stored_by(changes: list[EntryChange]) -> list[EntryChange]:

@@ -75,7 +75,7 @@ class Logins:
             return None
 
         node = self._node
-        table = self._node.catalog.identities
+        table = node.catalog.identities
         payload = match["payload"]
         name = match["name"]
         ends_ms = int(match["ends_ms"])

@@ -76,7 +76,6 @@ SHA256_BYTES: Final = 32
 # One hour suffices to set up a machine, and limits the risk of a leaked invite.
 INVITE_MS: Final = 3_600_000
 
-_ONE_MINUTE_MS: Final = 60_000
 # How long a listing waits for the quorum before it shows what this node knows.
 _CATCH_UP_S: Final = 1.0
 
@@ -392,7 +391,7 @@ class IdentityOperations:
         outcome = await self._commit(command)
 
         has_changed = bool(outcome)
-        source = self._node.catalog.declarations.sources.get(("identities", request.name))
+        source = self._node.catalog.declarations.sources.get(("identities", name))
         warning = ""
         if has_changed and source is not None:
             warning = (
@@ -406,19 +405,14 @@ class IdentityOperations:
         command = self._command_of(request)
         await self.in_use.require_harmless(command, anyway=request.anyway)
 
-        warning = ""
-        if request.ms:
-            warning = await self._rotation_warning(request, overlap_ms=request.ms)
+        warning = await self._rotation_warning(request) if request.ms else ""
         return _Result(await self._commit(command), warning=warning)
 
     async def _revoke(self, request: AccessRequest) -> _Result:
         """Revoke an identity. The outcome is the number of removed instances."""
         outcome = await self._commit(self._command_of(request))
-        if _revokes_built_in(request):
-            # A built-in identity only loses its grants. That command removes no instances, and its
-            # outcome is not a count.
-            return _Result(outcome=0)
-        return _Result(outcome)
+        # A built-in identity only loses its grants, and that command's outcome is not a count.
+        return _Result(0 if _revokes_built_in(request) else outcome)
 
     async def _commit(self, *commands: Command) -> int:
         """Write commands to the log, and return their highest outcome. Raise if one is refused."""
@@ -428,7 +422,7 @@ class IdentityOperations:
     def _command_of(self, request: AccessRequest) -> Command:
         return _validated_command(request, has_operators=bool(self._node.fingerprint))
 
-    async def _rotation_warning(self, request: AccessRequest, *, overlap_ms: int) -> str:
+    async def _rotation_warning(self, request: AccessRequest) -> str:
         """List the clients that still use an old token, and the tokens that stay valid."""
         identity = self._node.catalog.identities.by_name.get(request.name)
         if identity is None:
@@ -443,7 +437,7 @@ class IdentityOperations:
         sentences = list[str]()
         lines = await self.in_use.affected_by(Loss(tokens=ending_tokens), may_wait=False)
         if lines:
-            overlap = format_time_left(max(overlap_ms, _ONE_MINUTE_MS))  # Never print "0 min".
+            overlap = format_time_left(max(request.ms, 60_000))  # Never print "0 min".
             sentences.append(
                 f"The previous tokens end within {overlap}. Give the new one to these "
                 f"clients: {'; '.join(lines)}."
@@ -577,8 +571,7 @@ class IdentityOperations:
             raise Rejected(
                 "This registry does not use a cluster secret. Run 'waypost secure' first."
             )
-        # In open mode, any client can make itself an admin, so admin rights are not sufficient
-        # here.
+        # In open mode, any client can make itself an admin, so admin rights do not suffice.
         if self._node.catalog.mode == "open":
             _require_operator("share the secret of an open registry")
 

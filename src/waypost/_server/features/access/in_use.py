@@ -93,8 +93,7 @@ def _loss_of(before: Catalog, command: Command) -> Loss:
     """Return the access that an admin's command would take away, without changing the catalog."""
     after = _copy_access(before)
     after.services.author = Author("", OPERATOR, "")
-    apply = COMMANDS[type(command)]
-    if isinstance(apply(after, command), Refused):
+    if isinstance(COMMANDS[type(command)](after, command), Refused):
         return Loss()  # The write will report the reason.
 
     ended_tokens = {
@@ -406,7 +405,6 @@ class InUseCheck:
         return [*of_peers, await self._on_this_node(loss, author=PRINCIPAL.get())]
 
     async def _respond(self, body: bytes) -> bytes:
-        """Return this node's findings for the loss that a peer has sent."""
         loss = msgspec.msgpack.decode(body, type=Loss)
         return encode(await self._on_this_node(loss, author=None))
 

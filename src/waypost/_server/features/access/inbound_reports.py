@@ -74,17 +74,12 @@ _Behind = dict[tuple[InstanceId, bytes], int]
 
 
 class _Received(NamedTuple):
-    """A report that this node has stored.
-
-    Attributes:
-        owner: The identity that has registered the instance.
-        has_callers: False if the callers were dropped, because their tenant has too many.
-    """
+    """A report that this node has stored."""
 
     report: InboundReport
     at_ns: int
-    owner: str
-    has_callers: bool
+    owner: str  # The identity that has registered the instance.
+    has_callers: bool  # False if the callers were dropped, because their tenant has too many.
 
 
 class Reported(NamedTuple):
@@ -138,10 +133,7 @@ class InboundReports:
             received = reports.pop((service, instance.id), None)
             # The incarnation shows whether the report is from the instance's current process.
             is_current = received and received.report.incarnation == instance.incarnation
-            if is_current and has_mutual_tls(instance):
-                yield Reported(instance, received)
-            else:
-                yield Reported(instance, received=None)
+            yield Reported(instance, received if is_current and has_mutual_tls(instance) else None)
 
         # A lost instance cannot still serve if a registered one has its address.
         for key, (instance, _) in list(self._lost.get(service, {}).items()):
@@ -202,8 +194,7 @@ class InboundReports:
             return
 
         for service, kind, _author, row in applied.entry.changes:
-            is_removal = kind == "down"
-            if not is_removal or not self.is_used_by(service):
+            if kind != "down" or not self.is_used_by(service):
                 continue
 
             record = unpack(row)
@@ -348,7 +339,6 @@ class ProtectionProblems:
         return behind
 
     def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
-        """Yield the problems of the latest review, for the services that ``shows`` accepts."""
         notes = {service: note for service, note in self._overdue.items() if shows(service)}
         yield from per_service("CredentialEnding", "error", "mutual TLS", _OVERDUE, notes)
 

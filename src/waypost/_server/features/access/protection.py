@@ -8,7 +8,6 @@ An instance is *unreported* if it has a proxy, but this node has no current list
 """
 
 import asyncio
-import enum
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
@@ -82,19 +81,11 @@ class _CachedStamps(NamedTuple):
     stamps: dict[str, str]
 
 
-class _Progress(enum.Enum):
-    """How far an instance has followed the current admission of its service."""
-
-    UNCONFIRMED = enum.auto()  # The instance has not confirmed whether mutual TLS is enforced.
-    OUTDATED = enum.auto()  # The instance enforces mutual TLS, but with an older admission.
-    DONE = enum.auto()  # The instance has nothing left to confirm.
-
-
 class _Tally(NamedTuple):
     """A comparison of the reports of a service's instances with its current admission."""
 
-    unconfirmed: list[str]
-    outdated: list[str]
+    unconfirmed: list[str]  # They have not confirmed whether mutual TLS is enforced.
+    outdated: list[str]  # They enforce mutual TLS, but with an older admission.
     reports: list[InboundReport]  # Of the registered instances.
     total: int  # The number of registered instances.
 
@@ -356,23 +347,6 @@ def _is_new(catalog: Catalog, service: ServiceName) -> bool:
     return not any(service in entry.services() for entry in catalog.history.entries(0, service))
 
 
-def _progress_of(reported: Reported, admission: Admission, digest: bytes) -> _Progress:
-    """Compare an instance's latest report with the current admission, which has this digest."""
-    if reported.received is None:
-        must_report = admission.is_enforced or has_mutual_tls(reported.instance)
-        return _Progress.UNCONFIRMED if must_report else _Progress.DONE
-
-    # ``enforced_at`` is the revision at which the enforcement began, or 0 if there is none.
-    report = reported.received.report
-    if report.enforced_at != admission.enforced_at:
-        return _Progress.UNCONFIRMED
-
-    applied_digest = report.known
-    if admission.is_enforced and applied_digest != digest:
-        return _Progress.OUTDATED
-    return _Progress.DONE
-
-
 async def _tally(instances: list[Reported], admission: Admission) -> _Tally:
     unconfirmed = list[str]()
     outdated = list[str]()
@@ -380,12 +354,16 @@ async def _tally(instances: list[Reported], admission: Admission) -> _Tally:
     digest = admission.digest
     total = 0
 
-    async for reported in cooperatively(instances):
-        instance, received, is_lost = reported
-        progress = _progress_of(reported, admission, digest)
-        if progress is _Progress.UNCONFIRMED:
+    async for instance, received, is_lost in cooperatively(instances):
+        # ``enforced_at`` is the revision at which the enforcement began, or 0 if there is none, and
+        # ``known`` is the digest of the admission that the proxy applies.
+        if received is None:
+            must_report = admission.is_enforced or has_mutual_tls(instance)
+            if must_report:
+                unconfirmed.append(instance.id)
+        elif received.report.enforced_at != admission.enforced_at:
             unconfirmed.append(instance.id)
-        elif progress is _Progress.OUTDATED:
+        elif admission.is_enforced and received.report.known != digest:
             outdated.append(instance.id)
 
         if not is_lost:

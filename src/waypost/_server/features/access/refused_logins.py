@@ -49,8 +49,7 @@ class RefusedLogins:
         self._registry = registry
         self._node = registry.node
         self._refusals: dict[str, _Refusal] = {}
-        # Limits the size of `_refusals`, and divides that limit among the tenants.
-        self._shares = SharedLimit(IDENTITIES_MAX)
+        self._shares = SharedLimit(IDENTITIES_MAX)  # Divides `_refusals` among the tenants.
         # The problems that this node found in its latest review, by subject.
         self._own_problems: dict[str, NodeProblem] = {}
         # The latest problem of any peer for each subject, and the time of its arrival.

@@ -21,11 +21,6 @@ log = logging.getLogger("waypost.server")
 # How often to check whether the registry is secured. A longer interval would delay startup.
 _AGAIN_S: Final = 0.02
 
-_OPEN: Final = (
-    "This registry is open, so any client that can reach it may read and change everything. Run "
-    "'waypost secure' first, or start this node with --insecure if you trust the whole network."
-)
-
 
 async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> None:
     """Wait until the registry requires authentication, if this node has to wait for that.
@@ -66,7 +61,12 @@ async def wait_until_secured(registry: NodeRegistry, *, may_be_open: bool) -> No
                 # This node's catalog may be stale, so catch up before refusing to start.
                 await node.barrier()
                 if not is_acceptable():
-                    raise Invalid(_OPEN, field="access")
+                    raise Invalid(
+                        "This registry is open, so any client that can reach it may read and "
+                        "change everything. Run 'waypost secure' first, or start this node with "
+                        "--insecure if you trust the whole network.",
+                        field="access",
+                    )
         except Unavailable as error:
             if error.message != last_warning:
                 last_warning = error.message

@@ -37,7 +37,6 @@ class InTurn(Protocol):
 
 
 async def at_once[T](check: Callable[[], T]) -> T:
-    """Run a check without waiting for a turn."""
     return check()
 
 
