@@ -5,6 +5,7 @@ visit those instances and nodes.
 """
 
 import asyncio
+from dataclasses import dataclass, field
 
 import msgspec
 
@@ -16,7 +17,8 @@ from waypost.model import InstanceKey, ServiceName
 _Subject = InstanceKey | NodeName  # An instance or a node that has checks.
 
 
-class RosterEntry(msgspec.Struct, eq=False):
+@dataclass(slots=True, eq=False)  # Each probe writes its fields, which is slower in a Struct.
+class RosterEntry:
     """A health check and its scheduling state on this node."""
 
     key: CheckKey
@@ -29,7 +31,7 @@ class RosterEntry(msgspec.Struct, eq=False):
     # Probes. All times in this class are on the event loop's clock.
 
     # The running probes. A confirmation probe starts if the first one is slow.
-    probes: set[asyncio.Task[None]] = set()
+    probes: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
     # Starts that confirmation probe.
     confirmation_timer: asyncio.TimerHandle | None = None
     began_s: float = 0.0  # When the first running probe started.

@@ -19,11 +19,10 @@ ignored, because it cannot know whether a retry has succeeded.
 """
 
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from itertools import pairwise
 from math import inf
 from typing import Final
-
-import msgspec
 
 from waypost._base.protocol.reports.failures import (
     FAILING_SHARE,
@@ -54,10 +53,11 @@ FORGET_S: Final = 600.0  # An idle identity's calls are kept, so that rare failu
 PROVIDERS: Final = "its providers"
 
 
-class _Caller(msgspec.Struct, gc=False):
+@dataclass(slots=True)  # Each report writes its fields, which is slower in a Struct.
+class _Caller:
     """The latest calls of one identity to one service."""
 
-    periods: list[Period] = []
+    periods: list[Period] = field(default_factory=list[Period])
     is_failing: bool = False
     until_s: float = 0.0  # The next report is then overdue, and `is_failing` is ignored.
     unrouted_s: float = -inf  # The time of the latest call that found no instance.
@@ -103,7 +103,6 @@ class CallHealth:
         self._limit = SharedLimit(ROWS_MAX)
 
     def add(self, identity: str, service: ServiceName, counts: CallCounts, now_s: float) -> None:
-        """Add the calls of a validated report."""
         caller = self._callers.get(service, {}).get(identity)
         if caller is None:
             if not self._limit.take(identity):

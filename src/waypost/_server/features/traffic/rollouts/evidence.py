@@ -17,6 +17,7 @@ Two cases have too few calls for that test. ``ColdCalls`` judges the latency of 
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from math import exp, inf, log, log1p, sqrt
 from typing import Final, Literal, NamedTuple, get_args
 
@@ -291,7 +292,8 @@ def cold_strength_of(reporters: Sequence[ColdCalls], intervals_min: int) -> floa
     return DOUBT if mean > log(_DOUBTFUL_SLOWDOWN) else 0.0
 
 
-class Failures(msgspec.Struct, gc=False):
+@dataclass(slots=True)  # Each report writes its fields, which is slower in a Struct.
+class Failures:
     """The calls and errors of both versions that one reporter has counted since the canary began.
 
     The canary has a fault if all of these hold:
@@ -305,8 +307,8 @@ class Failures(msgspec.Struct, gc=False):
     has none if the old version fails 60 of 100 (rule 2), or 40 of 100 (rule 3).
     """
 
-    new: FailureCount = FailureCount()
-    old: FailureCount = FailureCount()
+    new: FailureCount = field(default_factory=FailureCount)
+    old: FailureCount = field(default_factory=FailureCount)
     # The canary's errors during *outages*, in which the old version failed most of its calls.
     outage_errors: int = 0
 

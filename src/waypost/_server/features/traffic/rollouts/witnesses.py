@@ -19,10 +19,9 @@ instead, which work with fewer calls if one version fails most of them:
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from math import log
 from typing import Final, NamedTuple
-
-from msgspec.structs import replace
 
 from waypost._base.protocol.reports.traffic import REPORT_S
 from waypost._base.protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
@@ -138,14 +137,13 @@ class Witnesses:
     def _comparison_of(self, identity: str) -> Comparison:
         """Find or create a caller's comparison, which is shared beyond ``IDENTITIES_MAX``."""
         tenant = tenant_of(identity)
-        if identity in self.callers or len(self.callers) < IDENTITIES_MAX:
-            return self._ensure_comparison(identity, tenant)
+        name = identity
+        if identity not in self.callers and len(self.callers) >= IDENTITIES_MAX:
+            is_static = tenant == identity
+            if is_static:
+                tenant = _OTHERS
+            name = tenant
 
-        is_static = tenant == identity
-        shared_name = _OTHERS if is_static else tenant
-        return self._ensure_comparison(shared_name, tenant=shared_name)
-
-    def _ensure_comparison(self, name: str, tenant: str) -> Comparison:
         if name not in self.callers:
             self.callers[name] = Comparison(self._plan, intervals_min=2)
             self.tenants.setdefault(tenant, []).append(self.callers[name])
