@@ -3,7 +3,7 @@
 from typing import Final
 
 from waypost._base.protocol.native.application_requests import validate_put_application
-from waypost._base.protocol.native.applications import ApplicationRecord, ApplicationState
+from waypost._base.protocol.native.applications import ApplicationState
 from waypost._base.protocol.native.commands import PutApplication
 from waypost._base.protocol.native.configuration import validate_source
 from waypost._server.catalog.configuration.applications import has_room, replicas_of
@@ -44,16 +44,13 @@ class ApplicationOperations:
         return None
 
     async def _read(self, source: str) -> ApplicationState:
-        stored = self._node.catalog.applications.get(source)
-        version = self._node.catalog.version
-        if stored is None:
-            is_full = not has_room(self._node.catalog)
-            return ApplicationState(record=None, cluster_version=version, is_full=is_full)
-
-        return await self._state_of(stored.record)
-
-    async def _state_of(self, record: ApplicationRecord) -> ApplicationState:
         catalog = self._node.catalog
+        stored = catalog.applications.get(source)
+        if stored is None:
+            is_full = not has_room(catalog)
+            return ApplicationState(record=None, cluster_version=catalog.version, is_full=is_full)
+
+        record = stored.record
         since_restore_ms = self._node.writes.cluster_ms(self._node.clock()) - catalog.restored_ms
         is_just_restored = bool(catalog.restored_as) and since_restore_ms < _RECONNECT_MS
 

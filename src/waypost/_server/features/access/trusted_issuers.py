@@ -206,7 +206,6 @@ class TrustedIssuers:
         self._log = RefusalLog(node.clock)
 
     def attach(self) -> None:
-        """Keep the keys loaded in the background, and report the issuers that fail."""
         self._node.on_second.append(self._tick)
         self._node.problems.add(self._problems, is_private=True)
 
@@ -390,11 +389,12 @@ class TrustedIssuers:
             )
 
         likeliest = max(results.refusals, key=partial(_likelihood, login))
-        self._report(login, likeliest.rule, likeliest.match, likeliest.error)
+        self._report(login, likeliest)
         return likeliest.error
 
-    def _report(self, login: _Login, rule: TrustRule, match: Match, error: WaypostError) -> None:
+    def _report(self, login: _Login, refusal: _Refusal) -> None:
         """Log why a rule has refused a JWT, and notify ``on_expired_jwt`` if it has expired."""
+        rule, match, error = refusal
         reason = f"Its subject {quoted(match.claims['sub'])} matches the trust rule {rule.name!r}"
         if not _has_audience(login.payload, rule.audience):
             reason += f", which requires the audience {rule.audience!r}"

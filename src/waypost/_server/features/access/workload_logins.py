@@ -135,12 +135,11 @@ class WorkloadLogins:
             # No quota covers this write, so keep the refused attempts out of the log.
             if why := login_shortage(node.catalog.identities, identity, new):
                 raise Rejected(why)
-            grants = grants_for(rule, name)
             command = LogIn(
                 name=identity,
                 subject=subject,
                 rule=rule,
-                grants=grants,
+                grants=grants_for(rule, name),
                 sha256=new.sha256,
                 until_ms=until_ms,
                 address=client.address,
@@ -210,15 +209,12 @@ class WorkloadLogins:
         for stored in reversed(entry.credentials if entry else ()):
             if stored.claims not in (claims, {}):  # A token without claims fits every subject.
                 continue
-            if token := self._token_if_shared(rule, identity, stored):
+            # Derive the token again. It differs if the stored one is not shared.
+            period_start_ms = stored.until_ms - _span_ms(rule)
+            token, _ = self._shared_token(rule, identity, stored.claims, period_start_ms)
+            if sha256_of(token) == stored.sha256:
                 return token
         return ""
-
-    def _token_if_shared(self, rule: TrustRule, identity: str, stored: Credential) -> str:
-        """Derive the token of a stored credential again. Return "" if it is not a shared one."""
-        period_start_ms = stored.until_ms - _span_ms(rule)
-        token, _ = self._shared_token(rule, identity, stored.claims, period_start_ms)
-        return token if sha256_of(token) == stored.sha256 else ""
 
     def _shared_token(
         self, rule: TrustRule, identity: str, claims: Claims, now_ms: int

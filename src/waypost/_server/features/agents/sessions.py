@@ -99,10 +99,11 @@ class _ChangeSummary:
 
 
 def _may_revoke_access(applied: Applied) -> bool:
-    for _, commands, _ in applied.attributed:
-        if any(isinstance(command, _REVOKING) for command in commands):
-            return True
-    return False
+    return any(
+        isinstance(command, _REVOKING)
+        for _, commands, _ in applied.attributed
+        for command in commands
+    )
 
 
 class ForwardingAgent(msgspec.Struct, frozen=True):

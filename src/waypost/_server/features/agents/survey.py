@@ -63,7 +63,7 @@ class AgentSurvey:
     def update(self) -> Steps[None]:
         """Review all agents, unless none can have changed."""
         node = self._node
-        checks = self._node.catalog.checks
+        checks = node.catalog.checks
         # A silent agent becomes a gone one as time passes, without a change to the checks.
         if checks.revision == self._revision and not self._silent:
             return

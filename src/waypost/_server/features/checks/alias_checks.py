@@ -7,7 +7,6 @@ evaluated again whenever its target's service changes.
 
 import asyncio
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
 
 from waypost._base.protocol.health_checks import CheckState, CheckStatus, alias_target, worst
 from waypost._client.probes.probe_result import ProbeResult
@@ -19,11 +18,6 @@ from waypost._server.indexes import discard_from
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Health, Record, ServiceName
-
-
-class _TargetState(NamedTuple):
-    health: Health
-    is_suspect: bool
 
 
 def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
@@ -51,8 +45,8 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     return ProbeResult(status, output, is_silent=is_suspect and is_usable)
 
 
-def _state_without_node_checks(target: Record, own: CheckedInstance) -> _TargetState:
-    """Compute the state of an instance from only its own checks and its session."""
+def _state_without_node_checks(target: Record, own: CheckedInstance) -> tuple[Health, bool]:
+    """Return an instance's health and whether it is suspect, by its own checks and its session."""
     # A silent check at first only makes the instance suspect. It counts toward the health once the
     # silence has lasted too long, which ``is_evicted`` records.
     counted_checks = list[CheckState]()
@@ -64,7 +58,7 @@ def _state_without_node_checks(target: Record, own: CheckedInstance) -> _TargetS
             counted_checks.append(check)
 
     health, _reason = worst(declared=own.declared, why="", checks=counted_checks)
-    return _TargetState(health, is_suspect=has_recent_silence or has_silent_session(target))
+    return health, has_recent_silence or has_silent_session(target)
 
 
 class AliasChecks:

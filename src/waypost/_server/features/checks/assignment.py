@@ -135,9 +135,7 @@ def is_remote(check: Check) -> bool:
 
 
 def _is_on_loopback(check: Check) -> bool:
-    if check.kind not in DIALLED_KINDS:
-        return False
-    return is_loopback(endpoint_of(check).host)
+    return check.kind in DIALLED_KINDS and is_loopback(endpoint_of(check).host)
 
 
 class Members:
@@ -158,7 +156,6 @@ class Members:
         return has_changed
 
     def is_any_missing(self) -> bool:
-        """Return True if some member is not known to be running."""
         return self.living != self.all
 
     def _find_living(self) -> tuple[NodeName, ...]:

@@ -33,8 +33,6 @@ STALL_S: Final = 0.25
 # that takes longer loses its session anyway.
 AGENT_FAILOVER_S: Final = 6.0
 _POLL_S: Final = RETRY_S / 20  # The shortest pause before an overdue check is examined again.
-# Consul's output for an expired agent session.
-_AGENT_DEAD: Final = "Agent not live or unreachable"
 
 # The limit for a wait that begins again. Without it, a registry that restarts daily would never
 # finish a wait of several days.
@@ -98,7 +96,7 @@ class TtlChecks:
         """Propose the result of a check whose TTL has passed."""
         ttl_ms = state.check.ttl_ms
         if is_agent_session(state):
-            why = _AGENT_DEAD
+            why = "Agent not live or unreachable"  # As in Consul.
         else:
             last = f" Last output: {state.output}" if state.output else ""
             why = f"TTL expired after {ttl_ms / 1000:g} s without a report.{last}"

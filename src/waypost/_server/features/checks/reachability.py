@@ -90,10 +90,7 @@ class Reachability:
     def has_failed(self, instance: Instance) -> bool:
         """Return True if a retained failure is about an instance's current address."""
         test = self._failed.get((instance.service, instance.id))
-        if test is None:
-            return False
-
-        return (test.host, test.port) == (instance.host, instance.port)
+        return test is not None and (test.host, test.port) == (instance.host, instance.port)
 
     def forget(self, key: InstanceKey) -> None:
         self._failed.pop(key, None)
@@ -197,12 +194,8 @@ class BackgroundTests:
     def add(self, instance: Instance, seen_as: Callable[[], str], account: str = "") -> None:
         """Queue a test of an instance's new address, unless the queue is full.
 
-        If a test of the instance is still queued, the new address takes its place.
-
-        Args:
-            instance: The registered instance.
-            seen_as: A function that returns the address of the client that registered it.
-            account: The account whose share of the connections the test uses, or "" for no share.
+        If a test of the instance is still queued, the new address takes its place. ``account`` is
+        the one whose share of the connections the test uses, or "" for no share.
         """
         key = instance.service, instance.id
         test = self._latest.pop(key, None)

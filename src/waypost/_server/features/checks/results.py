@@ -157,8 +157,7 @@ class Results:
             return False
 
         # After a restore from a backup, a good result confirms that the instances still exist.
-        instances_to_confirm = confirmed_by(self._node.catalog, state)
-        return bool(instances_to_confirm)
+        return bool(confirmed_by(self._node.catalog, state))
 
     def _keeps_service_down(self, entry: RosterEntry) -> bool:
         """Return True if a failing check belongs to the only instance, and the failure is new."""
@@ -189,18 +188,18 @@ class Results:
         )
         self.offer(entry, command)
 
-    def offer(self, entry: RosterEntry, *commands: Command) -> None:
-        """Propose commands for a check, unless the node is overloaded or has no quorum."""
+    def offer(self, entry: RosterEntry, command: Command) -> None:
+        """Propose a command for a check, unless the node is overloaded or has no quorum."""
         if self._is_held() or self._node.is_cut_off:
             return
 
         node = self._node
-        part = encode_part([*commands])
+        part = encode_part([command])
         owner = node.catalog.owners.owner_of_check(entry.key)
         try:
             node.admit("register")
             # Count the write toward its owner's limit, until ``release`` is called.
-            release = node.pending_results.begin(owner, len(commands), len(part))
+            release = node.pending_results.begin(owner, 1, len(part))
         except WaypostError as error:
             log.debug("%s: %s", entry.key, error)
             if entry.state.check.kind != "ttl":  # An overdue TTL check has its own timer.
@@ -208,7 +207,7 @@ class Results:
             return
 
         entry.is_proposing = True
-        node.writes.own.offer([*commands], _WriteListener(entry, self._probe_in, release))
+        node.writes.own.offer([command], _WriteListener(entry, self._probe_in, release))
 
     def state_of(self, entry: RosterEntry) -> CheckState | None:
         """Return the check's state in the catalog, which may be newer than ``entry.state``."""
@@ -231,8 +230,7 @@ def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
 
     # Timeouts come first, because the catalog may store a timeout as ``is_silent`` too.
     if state.has_timed_out:
-        times_out_again = result.is_slow
-        if not times_out_again:
+        if not result.is_slow:
             return True
     elif state.is_silent and not result.is_silent:
         return True

@@ -154,7 +154,6 @@ class AddressIndexes:
         return index
 
     def tick(self) -> None:
-        """Drop the old indexes."""
         while self._indexes:
             service, index = next(iter(self._indexes.items()))
             if abs(self._cluster_ms() - index.built_ms) < INDEX_MS:

@@ -479,9 +479,7 @@ def _fails_more(own: FailureCount, group: FailureCount, size: int, *, is_selecte
     The group has ``size`` instances. One that ``is_selected`` for its few failures may have been
     lucky, so it proves less.
     """
-    if not own.is_much_worse_than(group):
-        return False
-    if _may_be_diluted(own, group, size):
+    if not own.is_much_worse_than(group) or _may_be_diluted(own, group, size):
         return False
 
     limit = _CHANCE_IF_OTHERS_FAIL

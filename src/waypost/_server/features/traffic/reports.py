@@ -168,7 +168,6 @@ class _KnownVersions:
         return versions
 
     def forget_removed_services(self) -> None:
-        """Drop the scans of the services that no longer exist."""
         exists = self._catalog().service
         self._scans = {name: scan for name, scan in self._scans.items() if exists(name)}
 
@@ -207,7 +206,6 @@ class Traffic:
         self._closing: asyncio.Task[None] | None = None  # Closes the store's complete slots.
 
     def attach(self, peers: PeerChannels) -> None:
-        """Exchange reports with the other nodes."""
         self._relay.attach(peers, self._take_relayed)
 
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
@@ -291,18 +289,6 @@ class Traffic:
         report.services = {name: rows for name, rows in known.items() if rows}
 
         now_s = self._clock.now_s()
-        self._admit(identity, report, now_s)
-        reporter = Reporter(
-            identity, report.consumer, is_own=True, kind=report.source, machine=machine
-        )
-        cost = self._add(reporter, report, now_s)
-        self._quota.rows.add(identity, cost)
-
-        if report.services or report.calls:
-            self._relay.add(RelayedReport(identity, now_s, report, machine), cost)
-
-    def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
-        """Raise ``Overloaded`` if an identity has used up its quota for the current slot."""
         if not self._quota.admits(identity, now_s):
             for name in report.services:
                 self.store.note_dropped(name, now_s)
@@ -311,6 +297,15 @@ class Traffic:
                 "The clients of this tenant send too many traffic reports. Discard this report, "
                 "and follow the interval in the responses."
             )
+
+        reporter = Reporter(
+            identity, report.consumer, is_own=True, kind=report.source, machine=machine
+        )
+        cost = self._add(reporter, report, now_s)
+        self._quota.rows.add(identity, cost)
+
+        if report.services or report.calls:
+            self._relay.add(RelayedReport(identity, now_s, report, machine), cost)
 
     async def _take_relayed(self, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
@@ -368,27 +363,16 @@ class Traffic:
             self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
 
         self.last_calls.add(reporter.kind, name, attempts, ended_s)
-        versions = self._store_attempts(reporter, name, attempts, period)
+        stored_rows = _without_long_polls(attempts)
+        by_version = _by_version(stored_rows)
+        if stored_rows:
+            self.store.add(reporter, name, stored_rows, by_version, period)
+            self.instance_calls.add(reporter, name, stored_rows, ended_s)
+
         age_s = self._clock.now_s() - began_s
         for callback in self.on_counts:
             callback(reporter.identity, name, rows, reporter.kind, age_s)
-        return cost_of_attempts(rows, with_errors, versions)
-
-    def _store_attempts(
-        self,
-        reporter: Reporter,
-        name: ServiceName,
-        attempts: list[InstanceCounts],
-        period: tuple[float, float],
-    ) -> int:
-        """Update ``store`` and ``instance_calls``. Return the number of versions with attempts."""
-        _, ended_s = period
-        rows = _without_long_polls(attempts)
-        by_version = _by_version(rows)
-        if rows:
-            self.store.add(reporter, name, rows, by_version, period)
-            self.instance_calls.add(reporter, name, rows, ended_s)
-        return len(by_version)
+        return cost_of_attempts(rows, with_errors, len(by_version))
 
     def _add_calls(
         self, reporter: Reporter, name: ServiceName, calls: CallCounts, period: tuple[float, float]

@@ -81,8 +81,7 @@ class RoutingOperations:
         if rule is not None:
             rule = validate_rule(rule)
 
-        command = SetRouting(service, rule, cas)
-        done = await self._registry.write_setting([command])
+        done = await self._registry.write_setting([SetRouting(service, rule, cas)])
         unwrap(done.outcomes[0])
         return done.revision
 
@@ -107,5 +106,5 @@ def validate_split(command: SetRouting) -> None:
             "A client can only set or remove shares. Omit 'cas' and the rule's other fields.",
             field="rule",
         )
-    if command.rule is not None:
-        validate_rule(command.rule)
+    if rule is not None:
+        validate_rule(rule)

@@ -192,7 +192,7 @@ class OpenSlot:
     ) -> None:
         """Add a share of a consumer's counts to a service's sums by version and by consumer."""
         identity = reporter.identity
-        key = (reporter.consumer, reporter.identity)
+        key = (reporter.consumer, identity)
         called = slot.called
         consumer = slot.consumers.get(key)
         if consumer is None and len(slot.consumers) < CONSUMERS_MAX:
@@ -306,8 +306,7 @@ def _count_window_excess(versions: Mapping[str, Series], slots: list[ServiceSlot
     The nodes divide the excess in proportion to the attempts that their own providers reported.
     """
     called = _total_by_version(slot.called for slot in slots)
-    served_by_version = _total_by_version(slot.served for slot in slots)
-    for version, served in served_by_version.items():
+    for version, served in _total_by_version(slot.served for slot in slots).items():
         own = sum(slot.own_served.get(version, 0) for slot in slots)
         series = versions.get(version)
         if own and series is not None:

@@ -124,8 +124,8 @@ class TrafficStore:
         if service is None:
             return
         totals = self._assign_to_series(service, reporter, by_version, last_number)
-        if reporter.kind != "provider":
-            service.last_called = max(service.last_called, last_number)
+        if reporter.kind != "provider" and last_number > service.last_called:
+            service.last_called = last_number
 
         period_s = ended_s - began_s
         overlaps = self._open_overlaps(began_s, ended_s)
@@ -166,7 +166,8 @@ class TrafficStore:
         if slot is None:
             slot = ServiceSlot(overlap.from_s)
             open_slot.services[name] = slot
-        slot.began_s = min(slot.began_s, overlap.from_s)
+        if overlap.from_s < slot.began_s:  # noqa: PLR1730 - writing to a Struct is slow
+            slot.began_s = overlap.from_s
         if _OTHER_VERSIONS in totals:
             slot.is_partial = True
 
@@ -312,7 +313,6 @@ class TrafficStore:
     def window(self, name: ServiceName) -> Window | None:
         """Return the slots behind a service's current figures, or None if there is no traffic."""
         service = self.services.get(name)
-        start = self.end - WINDOW_SLOTS
         if service is None:
             return None
 
@@ -321,6 +321,7 @@ class TrafficStore:
             return None
 
         # Traffic that has just begun is not averaged over the time before it began.
+        start = self.end - WINDOW_SLOTS
         had_earlier_traffic = any(service.total.rates(start - SPARKLINE_SLOTS, start))
         began_s = start * SLOT_S if had_earlier_traffic else slots[0].began_s
         seconds = max(self.end * SLOT_S - began_s, 1.0)

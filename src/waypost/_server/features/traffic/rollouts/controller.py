@@ -76,7 +76,6 @@ class RolloutController:
         self._deciding = set[str]()  # The tenants whose decisions are queued or being made.
 
     def attach(self, traffic: Traffic) -> None:
-        """Follow the reports and the crashes, and decide about once a second."""
         node = self._node
         self._checks.attach()
         node.on_tick.append(self._tick)
@@ -215,8 +214,7 @@ class RolloutController:
         catalog = self._node.catalog
         services = defaultdict[str, list[ServiceName]](list)
         # Also visit the services whose rule is gone, so that their entries are removed.
-        known_services = list(catalog.routing_rules | self._active | self._fleets)
-        for service in known_services:
+        for service in list(catalog.routing_rules | self._active | self._fleets):
             yield
             if service not in catalog.routing_rules:
                 self._fleets.pop(service, None)
@@ -252,16 +250,12 @@ class RolloutController:
             rule = rule or self._node.catalog.routing_rules[service]
             rule = rule.with_rollout(callers=self.callers_of(service))
 
-        self._write(service, rule)
-        self._checks.call_if_due(service, progress)
-
-    def _write(self, service: ServiceName, rule: RoutingRule | None) -> None:
-        """Start to store a decision, if there is one and this node is the coordinator."""
         node = self._node
         may_write = node.is_coordinator and not node.is_stopping
         if rule and may_write and service not in self._writing:
             task = asyncio.create_task(self._store(service, rule), context=Context())
             self._writing[service] = node.problems.watch(task, "write of a rollout")
+        self._checks.call_if_due(service, progress)
 
     async def _store(self, service: ServiceName, rule: RoutingRule) -> None:
         try:

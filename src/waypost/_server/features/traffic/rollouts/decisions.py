@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from waypost._base.protocol.durations import format_duration
 from waypost._base.protocol.routing.rollouts import HOW_TO_REPORT, RolloutStatus
-from waypost._base.protocol.routing.rules import RolloutLabel, RoutingRule
+from waypost._base.protocol.routing.rules import RolloutLabel, RolloutState, RoutingRule
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.features.traffic.rollouts import explanations, holds
 from waypost._server.features.traffic.rollouts.fleet import Fleet
@@ -76,14 +76,10 @@ def _obstacle_of(progress: Progress) -> str:
         return f"Waiting for the external check to pass. {progress.check.failure}".strip()
 
     is_last_step = progress.rollout.step + 1 == len(progress.rollout.plan.steps)
-    return _obstacle_to_verdict(progress) if is_last_step else _obstacle_to_next_step(progress)
-
-
-def _obstacle_to_next_step(progress: Progress) -> str:
-    if progress.step_ms < SUSPECTED_STEP_MS:
-        suspicion = _suspicion_of(progress)
-        if suspicion:
-            return f"{suspicion}, so this step lasts up to {SUSPECTED_STEP_MS // 1000} s."
+    if is_last_step:
+        return _obstacle_to_verdict(progress)
+    if progress.step_ms < SUSPECTED_STEP_MS and (suspicion := _suspicion_of(progress)):
+        return f"{suspicion}, so this step lasts up to {SUSPECTED_STEP_MS // 1000} s."
     return ""
 
 
@@ -94,12 +90,8 @@ def _obstacle_to_verdict(progress: Progress) -> str:
     if progress.rollout.is_failing:  # There is nothing to wait for, as the verdict is a failure.
         return ""
 
-    if progress.healthy_ms < SUSPECTED_CANARY_MS:
-        suspicion = _suspicion_of(progress)
-        if suspicion:
-            return (
-                f"{suspicion}, so its canary lasts up to {SUSPECTED_CANARY_MS // 60_000} minutes."
-            )
+    if progress.healthy_ms < SUSPECTED_CANARY_MS and (suspicion := _suspicion_of(progress)):
+        return f"{suspicion}, so its canary lasts up to {SUSPECTED_CANARY_MS // 60_000} minutes."
 
     extended_ms = holds.length_after_restart(plan)
     if progress.healthy_ms < extended_ms and progress.restarts.has_excess:
@@ -269,14 +261,8 @@ def _after_repair(progress: Progress) -> RoutingRule | None:
     failures, names = repaired
     why = explanations.describe_repair(progress.rollout.version, failures)
     label: RolloutLabel = "not measured" if lacks_evidence else "passed"
-    return in_state(
-        progress.rule,
-        "completed",
-        why,
-        progress.decided_at_ms,
-        label=label,
-        decided_by=names,
-    )
+    now_ms = progress.decided_at_ms
+    return in_state(progress.rule, "completed", why, now_ms, label=label, decided_by=names)
 
 
 def _seems_to_work(progress: Progress) -> bool:
@@ -317,14 +303,8 @@ def _after_holds(progress: Progress) -> RoutingRule:
 def _failed(progress: Progress, why: str, witnesses: tuple[str, ...] = ()) -> RoutingRule:
     """Return the rule that pauses or rolls back the rollout, as its plan says."""
     rule = progress.rule.with_rollout(has_failed=True)
-    pauses = progress.rollout.plan.on_failure == "pause"
-    return in_state(
-        rule,
-        "paused" if pauses else "rolled_back",
-        why,
-        progress.decided_at_ms,
-        decided_by=witnesses,
-    )
+    state: RolloutState = "paused" if progress.rollout.plan.on_failure == "pause" else "rolled_back"
+    return in_state(rule, state, why, progress.decided_at_ms, decided_by=witnesses)
 
 
 def _coverage(progress: Progress) -> str:

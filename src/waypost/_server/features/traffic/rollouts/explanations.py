@@ -302,7 +302,6 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
 
 
 def figures_of(sums: Sums) -> VersionFigures:
-    """Return the figures that a status shows for one version."""
     return VersionFigures(
         requests=round(sums.requests),
         errors=round(sums.errors),

@@ -57,12 +57,6 @@ class _Notification(NamedTuple):
     is_inherited: bool  # Whether another coordinator may have sent it.
 
 
-class _Result(NamedTuple):
-    """The end of a notification, which was either delivered or abandoned."""
-
-    failure: str  # Why the notification was abandoned, or "" if it was delivered.
-
-
 class _Outbox:
     """The notifications of one service. It exists until its latest change is too old to send."""
 
@@ -109,10 +103,6 @@ class Notifications:
         return [metric("waypost_rollout_notifications_total", samples)]
 
     @property
-    def _now_ms(self) -> int:
-        return self._node.writes.cluster_ms(self._node.clock())
-
-    @property
     def _is_sender(self) -> bool:
         return self._node.is_coordinator and not self._node.is_stopping
 
@@ -139,12 +129,12 @@ class Notifications:
                 self._add(service, _Notification(event, rule, rollout, account, is_inherited))
 
     def _is_expired(self, at_ms: int) -> bool:
-        return self._now_ms - at_ms > RETAINED_MS
+        return self._controller.now_ms - at_ms > RETAINED_MS
 
     def _outbox_of(self, service: ServiceName) -> _Outbox:
         """Find or create a service's outbox, and postpone its expiry."""
         outbox = self._outboxes.setdefault(service, _Outbox())
-        outbox.expires_ms = self._now_ms + RETAINED_MS
+        outbox.expires_ms = self._controller.now_ms + RETAINED_MS
         return outbox
 
     def _add(self, service: ServiceName, notification: _Notification) -> None:
@@ -173,7 +163,7 @@ class Notifications:
         for service, outbox in list(self._outboxes.items()):
             if outbox.queue:
                 self._start(service, outbox)
-            if outbox.task is None and self._now_ms > outbox.expires_ms:
+            if outbox.task is None and self._controller.now_ms > outbox.expires_ms:
                 self._finish(outbox, self._node.revision)
                 del self._outboxes[service]
 
@@ -194,9 +184,9 @@ class Notifications:
 
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
-                result = await self._send(service, outbox, notification)
-                if result is not None:
-                    self._count_result(service, notification, result.failure)
+                failure = await self._send(service, outbox, notification)
+                if failure is not None:
+                    self._count_result(service, notification, failure)
                     self._finish(outbox, notification.rule.revision)
                     self._channel.broadcast(_encode((service, outbox.finished)))
         finally:
@@ -212,8 +202,8 @@ class Notifications:
 
     async def _send(
         self, service: ServiceName, outbox: _Outbox, notification: _Notification
-    ) -> _Result | None:
-        """Post a notification, with retries.
+    ) -> str | None:
+        """Post a notification, with retries. Return why it was abandoned, or "" once delivered.
 
         Return None if this node is no longer the sender, or the notification has left the queue.
         """
@@ -230,11 +220,11 @@ class Notifications:
                 if not (self._is_sender and is_still_next):
                     return None
                 if self._is_expired(rollout.since_ms):
-                    return _Result(failure or "It has waited too long.")
+                    return failure or "It has waited too long."
                 failure = await self._webhooks.post(rollout.plan.notify_url, rollout.origin, body)
             if not failure:
                 break
-        return _Result(failure)
+        return failure
 
     def _count_result(
         self, service: ServiceName, notification: _Notification, failure: str
@@ -279,9 +269,7 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
 
 
 def _body_of(service: ServiceName, notification: _Notification, fleet: Fleet) -> bytes:
-    event = notification.event
-    rule = notification.rule
-    rollout = notification.rollout
+    event, rule, rollout, *_ = notification
     status = status_of(service, rule, fleet).anonymous()
     text = (
         f"Rollout of {service} {rollout.version}: {rollout_text(rollout)} {status.warning}".strip()

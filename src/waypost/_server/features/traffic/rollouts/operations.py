@@ -181,8 +181,7 @@ class RolloutOperations:
 
     async def _cancel(self, service: ServiceName, version: str) -> None:
         def cancel(rule: RoutingRule, running: Running) -> RoutingRule:
-            is_running = version in running
-            if is_running:  # Without a rollout, nothing would limit its share.
+            if version in running:  # Without a rollout, nothing would limit its share.
                 raise Rejected(f"Version {version} still runs. Stop it, or abort its rollout.")
             return transitions.canceled(rule, version, self._controller.now_ms)
 

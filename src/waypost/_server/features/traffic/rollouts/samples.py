@@ -64,7 +64,7 @@ class PageLoads:
                 self._to_omit[key] -= omitted
                 # Keep the latencies and redirects, because those pages did load. Also, a canary
                 # with fewer redirects than an old version that mostly redirects is taken to repair
-                # those calls, and is allowed more client errors (see ``Round``).
+                # those calls, and is allowed more client errors (see ``comparison``).
                 counts = replace(counts, requests=counts.requests - omitted)
             calls.append(replace(row, counts=counts))
         return calls
