@@ -68,7 +68,6 @@ _NO_SLOT: Final = ProbeResult(
     "This check's owner has too many probes on the agent. Use longer intervals.",
     is_busy=True,
 )
-_RUNS_ON_AGENT: Final = " This check runs on an agent, so only the agent's options apply."
 
 
 class Finding(NamedTuple):
@@ -237,8 +236,10 @@ def _key_of(report: ReportCheck) -> CheckKey:
 
 
 def _output_of(result: ProbeResult) -> str:
-    hint = _RUNS_ON_AGENT if result.is_forbidden else ""
-    return cut_output(result.output + hint)
+    output = result.output
+    if result.is_forbidden:
+        output += " This check runs on an agent, so only the agent's options apply."
+    return cut_output(output)
 
 
 def _size_of(report: ReportCheck) -> int:

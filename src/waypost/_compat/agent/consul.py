@@ -56,11 +56,7 @@ ACCOUNT_S: Final = 0.25
 CROWDED: Final = IDLE_MAX
 
 _FILES_PER_REQUEST: Final = 2  # One connection from the client, and one to the node.
-_FORWARDED_HEADERS: Final[tuple[str, ...]] = (
-    "accept",
-    "x-consul-namespace",
-    "x-consul-partition",
-)
+_FORWARDED_HEADERS: Final[tuple[str, ...]] = ("accept", "x-consul-namespace", "x-consul-partition")
 
 
 class ConsulProxy:
@@ -88,9 +84,9 @@ class ConsulProxy:
 
     def account_of(self, token: str, address: str) -> str:
         """Return a client's account, so that the server can divide its CPU time among accounts."""
-        sender = account_at(self.connection_tracker.accounts.network_of(address))
         # Only the token and the sender of a request determine its account.
-        return self._session.accounts.of(Request("GET", b"", token or NO_TOKEN, sender=sender))
+        request = Request("GET", b"", token or NO_TOKEN, sender=self._sender_at(address))
+        return self._session.accounts.of(request)
 
     def at_once(self, request: HttpRequest) -> None:
         """Decline to respond synchronously, so that the server calls ``serve`` in a task."""
@@ -118,8 +114,10 @@ class ConsulProxy:
         raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
         path = path_of(raw_path)
 
+        if path == "/readyz" and (problem := self._session.problem):
+            return BufferedResponse.of(f"{problem}\n".encode(), 503, PLAIN)
         if path in ("/healthz", "/readyz"):
-            return self._health_response(path)
+            return BufferedResponse.of(b"ok\n", 200, PLAIN)
         if not path.startswith(("/v1/", READY_PREFIX)) and path not in forwarding.GATEWAY_PATHS:
             raise ConsulError(
                 404,
@@ -144,10 +142,8 @@ class ConsulProxy:
         finally:
             limit.add(account, -1)
 
-    def _health_response(self, path: str) -> BufferedResponse:
-        if path == "/readyz" and (problem := self._session.problem):
-            return BufferedResponse.of(f"{problem}\n".encode(), 503, PLAIN)
-        return BufferedResponse.of(b"ok\n", 200, PLAIN)
+    def _sender_at(self, address: str) -> str:
+        return account_at(self.connection_tracker.accounts.network_of(address))
 
     def _request_without_body(self, http: HttpRequest, raw_path: bytes, path: str) -> Request:
         headers = http.headers
@@ -162,7 +158,7 @@ class ConsulProxy:
             target=without_parameters(raw_path + b"?" + http.query_string, (b"token",)),
             token=self._clients.token_of(http, path),
             headers=encode_headers(forwarded),
-            sender=account_at(self.connection_tracker.accounts.network_of(http.client.address)),
+            sender=self._sender_at(http.client.address),
         )
 
     async def _count_connection(self, http: HttpRequest, request: Request) -> None:

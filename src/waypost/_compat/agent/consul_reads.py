@@ -65,9 +65,6 @@ _INSTANCE_LISTS: Final = ("/v1/catalog/service/", "/v1/health/service/")
 # The delay between attempts of a blocking query that the cache can serve. It may last minutes.
 POLL_S: Final = 1.0
 
-# The statuses of a refused token. The REST API uses 401 for a token that it does not know.
-_REFUSALS: Final = (401, 403)
-
 
 class _Check(msgspec.Struct, rename="pascal"):
     status: str
@@ -179,7 +176,10 @@ class ConsulCache:
         if not node.is_up_to_date:
             return  # A node that lags may lack a new token or grant.
 
-        if _is_token_unknown(refusal):
+        is_token_unknown = refusal.status_code == 401 or refusal.body.startswith(
+            UNKNOWN_ACL.encode()
+        )
+        if is_token_unknown:
             refused = cache.entries_for(token_key)
         else:
             # The token is valid, and only lacks the grant for this one read.
@@ -216,10 +216,6 @@ def accepts_stale(query: ConsulQuery) -> bool:
 
 def index_of(response: BufferedResponse) -> int:
     return int(dict(response.headers).get(b"x-consul-index", 0))
-
-
-def _is_token_unknown(refusal: BufferedResponse) -> bool:
-    return refusal.status_code == 401 or refusal.body.startswith(UNKNOWN_ACL.encode())
 
 
 def _services_in(path: str, target: bytes) -> list[str]:
@@ -421,7 +417,8 @@ def _can_answer_now(cached: BufferedResponse, query: ConsulQuery, left_s: float)
 
 
 def _is_refusal(response: BufferedResponse) -> bool:
-    return response.status_code in _REFUSALS or DENY_HEADER in response.headers
+    # The REST API uses 401 for a token that it does not know.
+    return response.status_code in (401, 403) or DENY_HEADER in response.headers
 
 
 def _with_wait(request: Request, wait_s: float) -> Request:

@@ -78,7 +78,7 @@ class Entry(msgspec.Struct):
     confirmation_position: int = msgspec.field(default=0, name="confirmed")
 
     @property
-    def key(self) -> tuple[Kind, str, str]:
+    def key(self) -> _Key:
         """The subject. It includes the token, so that no client can replace another's entry."""
         return self.kind, self.id, self.request.token
 
@@ -120,8 +120,7 @@ def entry_of(path: str, request: Request) -> Entry | None:
             "service", validate_service_form(decode(request.body, ServiceForm)).service_id, request
         )
     if path == "check/register":
-        form = decode(request.body, CheckForm)
-        return Entry("check", form.check_id, request)
+        return Entry("check", decode(request.body, CheckForm).check_id, request)
     if path == "maintenance":
         return _maintenance("", request)
 

@@ -294,19 +294,18 @@ class Refresher:
         for entry in due[:REFRESHES_PER_TICK]:
             is_still_cached = self._cache.get(entry.key) is entry
             if is_still_cached:
-                await _try_refresh(self._refresh, entry)
+                await self._try_refresh(entry)
                 entry.attempted_s = time.monotonic()
                 await asyncio.sleep(len(entry.body) / REFRESH_BYTES_PER_S)
 
-
-async def _try_refresh(refresh: Refresh, entry: Entry) -> None:
-    try:
-        async with asyncio.timeout(LATE_S):
-            await refresh(entry)
-    except TimeoutError, WaypostError:
-        pass
-    except Exception:  # A client chose the request, so it must not be able to stop the agent.
-        log.exception("The refresh of a cached response failed unexpectedly.")
+    async def _try_refresh(self, entry: Entry) -> None:
+        try:
+            async with asyncio.timeout(LATE_S):
+                await self._refresh(entry)
+        except TimeoutError, WaypostError:
+            pass
+        except Exception:  # A client chose the request, so it must not be able to stop the agent.
+            log.exception("The refresh of a cached response failed unexpectedly.")
 
 
 def _refresh_order(entry: Entry) -> tuple[bool, float]:
@@ -323,5 +322,4 @@ def _account_for_turns(entry: Entry) -> str:
     A client without a token could look up made-up names from many addresses, and get a turn for
     each address. The disposable entries of all such clients therefore share one account.
     """
-    has_no_identity = is_address(entry.account)
-    return _ANY_ADDRESS if entry.is_disposable and has_no_identity else entry.account
+    return _ANY_ADDRESS if entry.is_disposable and is_address(entry.account) else entry.account

@@ -170,8 +170,7 @@ class Replay:
         if entry.kind != "status" or not has_listing:
             return False
 
-        is_ttl_check_listed = bool(self._listed.ttls_ms.get(abbreviated(entry.id)))
-        if is_ttl_check_listed:
+        if self._listed.ttls_ms.get(abbreviated(entry.id)):
             return False
 
         may_be_listed_soon = (

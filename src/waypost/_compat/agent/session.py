@@ -33,11 +33,7 @@ from waypost._compat.agent.sync_state import Phase, SyncState
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.transport.dialer import Dialer
-from waypost.errors import (
-    Denied,
-    Unauthenticated,
-    WaypostError,
-)
+from waypost.errors import Denied, Unauthenticated, WaypostError
 
 log = logging.getLogger("waypost.agent")
 

@@ -22,10 +22,11 @@ from waypost._compat.agent.lookups import Lookups
 from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import Request
 from waypost._compat.agent.xds_cache import XdsCache
-from waypost._compat.agent.xds_relay import ClientStream, Context, StreamRelay
+from waypost._compat.agent.xds_relay import ClientStream, StreamRelay
 from waypost._compat.xds.front import INNER_HOST, Front, FrontClient
 from waypost._compat.xds.grpc_server import (
     STOP_S,
+    Context,
     Handler,
     ending_with_status,
     metadata_of,

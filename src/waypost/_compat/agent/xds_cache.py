@@ -107,7 +107,8 @@ class XdsCache:
                 # this skips the resources of other kinds of clients.
                 continue
 
-            _put_last(resources, kind, name, body)
+            resources.pop((kind, name), None)  # Move it to the end, as the most recently received.
+            resources[kind, name] = body
             contents = _Contents(resources, message.version_info)
             # The change counter for this response has not arrived yet. ``refresh`` sets the stamp.
             self._store(
@@ -208,7 +209,8 @@ class XdsCache:
                 return refusal
 
             namespace, _ = _parts_of(entry.subject)
-            node = _node_of(session.name, namespace)
+            cluster = NAMESPACE_PREFIX + namespace if namespace else ""
+            node = {"id": session.name, "cluster": cluster}
             return await _DeltaFetch(tunnel, _decode(entry.body)).run(node)
 
     def _replace(self, old: Entry, contents: _Contents, client_token: str, stamp: bytes) -> None:
@@ -273,21 +275,13 @@ def token_for_node(session: AgentSession, client_token: str) -> str:
     """Return the token that the agent sends to a node on behalf of a client."""
     if client_token == NO_TOKEN:
         return ""  # The client has asked to be anonymous, so it does not get the default token.
-    if not client_token:
-        return session.default_token()
-    return client_token
+    return client_token or session.default_token()
 
 
 def _name_of(kind: Kind, body: bytes) -> str:
     resource = _unpack(body)
     name: str = resource.cluster_name if kind == EDS else resource.name
     return name
-
-
-def _put_last(resources: Resources, kind: Kind, name: str, body: bytes) -> None:
-    """Add or replace a resource, and move it to the end as the most recently received."""
-    resources.pop((kind, name), None)
-    resources[kind, name] = body
 
 
 def _key_of(token_key: bytes, namespace: str, name: str) -> Key:
@@ -297,10 +291,6 @@ def _key_of(token_key: bytes, namespace: str, name: str) -> Key:
 def _parts_of(subject: bytes) -> tuple[str, str]:
     namespace, _, service = subject.removeprefix(XDS_SUBJECT).decode().partition(" ")
     return namespace, service
-
-
-def _node_of(machine: str, namespace: str) -> Message:
-    return {"id": machine, "cluster": NAMESPACE_PREFIX + namespace if namespace else ""}
 
 
 def _unpack(body: bytes) -> Any:

@@ -26,7 +26,7 @@ from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import NotSent, Request
 from waypost._compat.agent.xds_cache import XdsCache, token_for_node
 from waypost._compat.xds import tunnel as frames
-from waypost._compat.xds.grpc_server import room_for
+from waypost._compat.xds.grpc_server import Context, room_for
 from waypost._compat.xds.messages import decode_sotw, encode_sotw
 from waypost._compat.xds.resources import Kind, Response
 from waypost._compat.xds.server import SERVICE
@@ -36,8 +36,6 @@ from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost.errors import Unavailable
-
-Context = grpc.aio.ServicerContext[bytes, bytes]
 
 # How often a stream checks for a new default token. The agent reads that file every second.
 TOKEN_S: Final = 1.0
