@@ -143,8 +143,7 @@ class Agent:
         catalog = self._call.reads.catalog
         record = None
         if state.service:  # Otherwise the check belongs to the node.
-            instance_id = state.id
-            record = (catalog.service(state.service) or {}).get(instance_id)
+            record = (catalog.service(state.service) or {}).get(state.id)
         return with_job_permission(catalog, self.node, record)
 
     def instances_of(self, name: str) -> list[Record]:

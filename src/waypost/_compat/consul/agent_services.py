@@ -49,10 +49,6 @@ from waypost.model import Instance, Record
 
 _EMPTY: Final = BufferedResponse.of()
 NODE_MAINTENANCE = "_node_maintenance"
-_NO_REASON = (
-    "Maintenance mode is enabled for this {}, but no reason was provided. "
-    "This is a default message."
-)
 
 
 async def leave(call: Call) -> BufferedResponse:
@@ -65,7 +61,7 @@ async def leave(call: Call) -> BufferedResponse:
             "/v1/agent/leave is supported only by an agent. Send SIGTERM to stop a node, and use "
             "'waypost cluster remove' to remove it.",
         )
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 async def force_leave(call: Call) -> BufferedResponse:
@@ -75,7 +71,7 @@ async def force_leave(call: Call) -> BufferedResponse:
         await call.features.agents.machines.leave(AgentReport(call.rest, ""))
     except UnknownNode as error:
         raise ConsulError(404, error.message) from None
-    return BufferedResponse.of()
+    return _EMPTY
 
 
 # Registration
@@ -238,26 +234,18 @@ async def service_maintenance(call: Call) -> BufferedResponse:
     call.require_rest("service ID")
     instance = (await _require_record(call)).instance
 
-    looks_like_provider = _looks_like_provider(call, instance)
     if is_on:
-        await _begin_maintenance(call, instance, reason, looks_like_provider=looks_like_provider)
+        await _begin_maintenance(call, instance, reason)
     else:
         await _end_maintenance(call, instance)
     return _EMPTY
 
 
-def _looks_like_provider(call: Call, instance: Instance) -> bool:
-    """Return True if the request seems to come from the instance's own machine.
+async def _begin_maintenance(call: Call, instance: Instance, reason: str) -> None:
+    # A provider calls the agent of its own machine, whereas an operator may name another node.
+    own_addresses = instance.host, call.view().nodes.known_address(node_of(instance))
+    looks_like_provider = "node" not in call.query or call.client_address in own_addresses
 
-    A provider calls the agent of its own machine, whereas an operator may name another node.
-    """
-    node_address = call.view().nodes.known_address(node_of(instance))
-    return "node" not in call.query or call.client_address in (instance.host, node_address)
-
-
-async def _begin_maintenance(
-    call: Call, instance: Instance, reason: str, *, looks_like_provider: bool
-) -> None:
     key = instance.service, instance.id
     overrides = call.features.overrides
     if overrides.is_from_operator(key, looks_like_provider=looks_like_provider):
@@ -314,4 +302,8 @@ def _read_maintenance(call: Call, what: str) -> tuple[bool, str]:
     """Return whether to enable maintenance, and the reason. ``what`` is "service" or "node"."""
     if not call.query.one("enable"):
         raise ConsulError(400, "Missing value for enable")
-    return call.query.is_set("enable"), call.query.one("reason") or _NO_REASON.format(what)
+    reason = call.query.one("reason") or (
+        f"Maintenance mode is enabled for this {what}, but no reason was provided. "
+        "This is a default message."
+    )
+    return call.query.is_set("enable"), reason

@@ -1,7 +1,7 @@
 """Blocking queries, which delay a response until the requested data changes.
 
-Each query reads a ``Topic``. A client that sends the index of its last response is blocked until
-the topic changes after that index. If the wait times out, the client receives the unchanged data.
+Each query reads a ``Topic`` (see ``topics``). A client that sends the index of its last response is
+blocked until the topic changes after that index. If the wait times out, it gets the unchanged data.
 The index is a registry revision, and these invariants hold:
 
 - A response's index is never higher than the revision of the data in that response.
@@ -24,8 +24,6 @@ Timed indexes are at least ``TIMED``, and smaller ones are revisions. A query ne
 node to reach a timed index.
 
 Waking a query only queues it, and it checks its topic in a later time slice (see ``scheduler``).
-
-The topics are implemented in ``topics``.
 
 Source: Consul's documentation of blocking queries, and ``agent/blockingquery``.
 """
@@ -92,14 +90,10 @@ class Constant:
         return False
 
     def watch(self, wake: Wake) -> Callable[[], None]:  # noqa: ARG002
-        return _do_nothing
+        return lambda: None
 
 
 CONSTANT: Final = Constant()
-
-
-def _do_nothing() -> None:
-    pass
 
 
 class Waits:

@@ -33,8 +33,7 @@ ALIASES: Final = {"args": "scriptargs"}
 # A duration in JSON, which is a Go duration string or a number of nanoseconds.
 Span = str | int | float
 
-# A function that normalizes the field names in a JSON value and drops its nulls.
-_Normalizer = Callable[[Any], Any]
+_Normalizer = Callable[[Any], Any]  # Normalizes the field names in a value and drops its nulls.
 
 # The normalized name of all unknown fields. No form has such a field, so msgspec ignores it.
 _UNKNOWN_FIELD: Final = ""
@@ -64,7 +63,7 @@ def decode[T](content: bytes, form: type[T], prefix: str = "Request decode faile
         raise ConsulError(400, f"{prefix}: json: {error}") from None
 
 
-def read_ns(value: str | int | float | None) -> int:
+def read_ns(value: Span | None) -> int:
     """Convert a JSON duration (a Go duration string, a number or null) to nanoseconds."""
     if value is None or value == "":
         return 0

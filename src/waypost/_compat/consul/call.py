@@ -57,10 +57,8 @@ LEADER_AGE_MS_MAX: Final = 500
 # 64-bit integer, which a larger value could overflow.
 AGE_S_MAX: Final = 365 * 24 * 3600
 
-_MISSING: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
-# A function that builds the JSON body of a response, in parts.
-Build = Callable[[], Awaitable[list[bytes]]]
+Build = Callable[[], Awaitable[list[bytes]]]  # Builds the JSON body of a response, in parts.
 
 encode_json: Final = msgspec.json.Encoder().encode
 decode_json: Final = msgspec.json.Decoder().decode
@@ -181,10 +179,7 @@ class Call(msgspec.Struct):
         return max(index, topic.index())
 
     async def read_digests(self, table: DigestTable[Any]) -> Revision:
-        """Run a blocking query on ``table`` and return the index for the response.
-
-        The table is refreshed before and after the wait.
-        """
+        """Call ``read`` for a table, and refresh the table before and after the wait."""
         if self.query.index:
             await table.refresh()
         index = await self.read(table)
@@ -226,7 +221,6 @@ class Call(msgspec.Struct):
         Raise the error of the first command that failed.
 
         Args:
-            commands: The commands, which are applied in order.
             ignore_missing: Whether to ignore errors about services, instances, checks and nodes
                 that no longer exist.
             validated: An item of ``commands`` whose fields the caller has already validated.
@@ -244,7 +238,7 @@ class Call(msgspec.Struct):
                 continue  # An integer means success.
             try:
                 unwrap(outcome)  # This raises the command's error.
-            except _MISSING:
+            except UnknownService, UnknownInstance, UnknownCheck, UnknownNode:
                 if not ignore_missing:
                     raise
 
@@ -314,7 +308,7 @@ class Call(msgspec.Struct):
             return Version(revision, state=state.servers())
 
         parts = await self.cached_body(cache_key, current_version, build, lane)
-        if may_be_missing and _is_empty_array(parts):
+        if may_be_missing and parts[0].rstrip() == b"[]":  # An indented body ends with a newline.
             return BufferedResponse.of(b"", 404, b"", self.headers(index))
         return response_of(parts, JSON, self.headers(index))
 
@@ -326,7 +320,6 @@ class Call(msgspec.Struct):
         Args:
             key: Everything that affects the body, apart from the data.
             current_version: Returns the version of the data. An older body is not used.
-            build: Builds the body.
             lane: Any value. The bodies with equal lanes are built one at a time.
         """
         request = self.request
@@ -359,11 +352,6 @@ class Call(msgspec.Struct):
         if self.query.is_pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
         return BufferedResponse.of(body, status, JSON, headers)
-
-
-def _is_empty_array(parts: list[bytes]) -> bool:
-    """Return True if a JSON body is ``[]``. An indented body also ends with a newline."""
-    return parts[0].rstrip() == b"[]"
 
 
 async def encode_array(
@@ -411,19 +399,17 @@ def read_headers(
         effective = requested.encode()
     last_contact_ms = 0 if requested == "consistent" else min(age_ms, 1_000 * AGE_S_MAX)
 
-    cache_headers: Headers = []
-    if query is not None and query.is_cached:
-        cache_headers = [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
-
-    return [
+    headers = [
         (b"x-consul-index", b"%d" % index),
         (b"x-consul-knownleader", b"true" if knows_leader else b"false"),
         (b"x-consul-lastcontact", b"%d" % last_contact_ms),
         (b"x-consul-effective-consistency", effective),
         (b"x-consul-default-acl-policy", b"allow"),
         (b"x-consul-query-backend", b"blocking-query"),
-        *cache_headers,
     ]
+    if query is not None and query.is_cached:
+        headers += [(b"x-cache", b"HIT"), (b"age", b"%d" % min(age_ms // 1000, AGE_S_MAX))]
+    return headers
 
 
 Handler = Callable[[Call], Awaitable[Response]]

@@ -185,7 +185,7 @@ class _Parser:
     def either(self, depth: int) -> Test:
         """Parse one or more terms joined by ``or``."""
         tests = [self._both(depth)]
-        while self._take_word("or"):
+        while self._take("or"):
             tests.append(self._both(depth))
         if len(tests) == 1:
             return tests[0]
@@ -202,7 +202,7 @@ class _Parser:
     def _both(self, depth: int) -> Test:
         """Parse one or more terms joined by ``and``."""
         tests = [self._one(depth)]
-        while self._take_word("and"):
+        while self._take("and"):
             tests.append(self._one(depth))
         if len(tests) == 1:
             return tests[0]
@@ -213,12 +213,12 @@ class _Parser:
         if depth > DEPTH_MAX:
             raise _filter_error(f"The filter is nested more than {DEPTH_MAX} levels deep.")
 
-        if self._take_word("not"):
+        if self._take("not"):
             negated = self._one(depth + 1)
             return lambda datum: not negated(datum)
-        if self._take_mark("("):
+        if self._take("("):
             test = self.either(depth + 1)
-            if not self._take_mark(")"):
+            if not self._take(")"):
                 raise _filter_error("A closing ')' is missing.")
             return test
 
@@ -230,24 +230,24 @@ class _Parser:
     def _term(self) -> Test:
         """Parse a comparison. It begins with its selector, except in ``VALUE in SELECTOR``."""
         first = self._next()
-        is_negated = self._take_word("not")
-        if self._take_word("in"):
+        is_negated = self._take("not")
+        if self._take("in"):
             return _any_at(self._selector(self._next()), _has(_value(first)), is_negated)
 
         path = self._selector(first)
-        if self._take_word("contains"):
+        if self._take("contains"):
             return _any_at(path, _has(_value(self._next())), is_negated)
-        if self._take_word("matches"):
+        if self._take("matches"):
             return _any_at(path, _matches(self._pattern()), is_negated)
         if is_negated:
             raise _filter_error("Expected 'in', 'contains' or 'matches' after 'not'.")
 
-        is_negated = self._take_mark("!=")
-        if is_negated or self._take_mark("=="):
+        is_negated = self._take("!=")
+        if is_negated or self._take("=="):
             return _any_at(path, partial(_is, wanted=_value(self._next())), is_negated)
-        if self._take_word("is"):
-            is_negated = self._take_word("not")
-            if not self._take_word("empty"):
+        if self._take("is"):
+            is_negated = self._take("not")
+            if not self._take("empty"):
                 raise _filter_error("Expected 'empty' or 'not empty' after 'is'.")
             return _any_at(path, _is_empty, is_negated)
         raise _filter_error(f"Expected an operator after {first.text[:40]!r}.")
@@ -284,20 +284,12 @@ class _Parser:
         self._position += 1
         return self._tokens[self._position - 1]
 
-    def _take(self, kind: str, text: str) -> bool:
-        """Consume the next token and return True if it has this kind and text."""
-        if self._position < len(self._tokens):
-            token = self._tokens[self._position]
-            if token.kind == kind and token.text == text:
-                self._position += 1
-                return True
+    def _take(self, text: str) -> bool:
+        """Consume the next token and return True if it is this word or mark."""
+        if self._position < len(self._tokens) and self._tokens[self._position].text == text:
+            self._position += 1
+            return True
         return False
-
-    def _take_word(self, word: str) -> bool:
-        return self._take("word", word)
-
-    def _take_mark(self, mark: str) -> bool:
-        return self._take("mark", mark)
 
 
 def _value(token: _Token) -> str:
@@ -429,7 +421,3 @@ def wanted_meta(query: ConsulQuery) -> dict[str, str]:
 
 def has_pairs(meta: Mapping[str, str], wanted: Mapping[str, str]) -> bool:
     return all(meta.get(key) == value for key, value in wanted.items())
-
-
-def by_check(check: Datum) -> tuple[str, str]:
-    return check["Node"], check["CheckID"]

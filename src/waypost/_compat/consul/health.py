@@ -14,7 +14,6 @@ from waypost._compat.consul.filters import (
     ENTRY_FIELDS,
     Datum,
     Test,
-    by_check,
     entry_test,
     match_all,
     wanted_meta,
@@ -205,7 +204,9 @@ def _check_test(call: Call) -> Test:
 
 def _encoded(checks: Iterable[Datum], test: Test) -> list[_Encoded]:
     """Encode the checks that pass the test, each with its sort key."""
-    return [(*by_check(shown), encode_json(shown)) for shown in checks if test(shown)]
+    return [
+        (check["Node"], check["CheckID"], encode_json(check)) for check in checks if test(check)
+    ]
 
 
 async def _array(first: list[_Encoded], others: list[_Encoded]) -> list[bytes]:

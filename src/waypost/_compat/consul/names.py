@@ -77,10 +77,7 @@ def extras_of(instance: Instance) -> Extras:
 
 
 def with_extras(meta: dict[str, str], extras: Extras) -> dict[str, str]:
-    """Return the metadata with ``extras`` added as JSON.
-
-    If ``extras`` only has default values, return the metadata unchanged.
-    """
+    """Return the metadata with ``extras`` added as JSON, unless all of them are defaults."""
     if extras == NONE:
         return meta
     return {**meta, KEY: _encode(extras).decode()}
@@ -95,9 +92,7 @@ def _decoded(stored: str) -> Extras:
     try:
         return msgspec.json.decode(stored, type=Extras)
     except UNDECODABLE:
-        # The value is not in the expected format, so a user probably set this metadata key. Ignore
-        # the value.
-        return NONE
+        return NONE  # A user has probably set this metadata key.
 
 
 def shown_name(instance: Instance, namespace: str = "") -> str:

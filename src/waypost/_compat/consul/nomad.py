@@ -30,11 +30,7 @@ from waypost._compat.consul.precedence import may_change
 from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import (
-    PRINCIPAL,
-    identity_grants,
-    using_principal,
-)
+from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants, using_principal
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
@@ -46,8 +42,7 @@ _SERVICE_CLAIM: Final = "nomad_service"
 
 
 def is_nomad_of(node: NodeName) -> bool:
-    principal = PRINCIPAL.get()
-    machines = identity_grants(principal).nomad
+    machines = identity_grants(PRINCIPAL.get()).nomad
     return bool(machines) and covers(machines, node)
 
 

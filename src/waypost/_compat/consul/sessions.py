@@ -4,7 +4,7 @@ Source: Consul's documentation of sessions, and ``agent/consul/session_endpoint`
 """
 
 from operator import attrgetter
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
@@ -13,7 +13,7 @@ from waypost._base.protocol.durations import format_duration, parse_go_duration
 from waypost._base.protocol.health_checks import ALIVE, agent_session
 from waypost._base.protocol.native.commands import OpenLockSession
 from waypost._compat.consul.agent import Agent
-from waypost._compat.consul.bodies import decode, read_ns
+from waypost._compat.consul.bodies import Span, decode, read_ns
 from waypost._compat.consul.call import Call, encode_array
 from waypost._compat.consul.errors import USE_AGENT, ConsulError
 from waypost._compat.consul.topics import LockSessionsTopic
@@ -42,7 +42,7 @@ class _ServiceCheck(msgspec.Struct):
 class _Create(msgspec.Struct):
     name: str = ""
     node: str = ""
-    lockdelay: str | int | float = _LOCK_DELAY_NS
+    lockdelay: Span = _LOCK_DELAY_NS
     behavior: str = ""
     ttl: str = ""
     checks: list[str] | None = None
@@ -96,8 +96,6 @@ async def create(call: Call) -> BufferedResponse:
 
     if body.behavior not in ("", "release", "delete"):
         raise ConsulError(400, f"Invalid Behavior setting '{body.behavior[:80]}'")
-    behavior: Literal["release", "delete"]
-    behavior = "delete" if body.behavior == "delete" else "release"
 
     node_checks = body.nodechecks if body.checks is None else body.checks
     if node_checks is None:
@@ -111,7 +109,7 @@ async def create(call: Call) -> BufferedResponse:
         name=body.name,
         node=body.node or Agent(call).node,
         ttl_ms=_ttl_ms(body.ttl),
-        behavior=behavior,
+        behavior="delete" if body.behavior == "delete" else "release",
         lock_delay_ms=_lock_delay_ms(body.lockdelay),
         node_checks=tuple(node_checks),
         service_checks=tuple(service_checks),
@@ -205,7 +203,7 @@ def _ttl_ms(text: str) -> int:
     return ttl_ns // 1_000_000
 
 
-def _lock_delay_ms(given: str | int | float) -> int:
+def _lock_delay_ms(given: Span) -> int:
     try:
         delay_ns = read_ns(given)
     except ValueError as error:

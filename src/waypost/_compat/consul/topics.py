@@ -1,8 +1,6 @@
 """The topics of the blocking queries: services, keys, lock sessions, events and tables.
 
-Each class implements the protocol ``blocking_queries.Topic``: ``index`` returns the index for a
-response, ``has_changed`` compares the data with a client's index, and ``watch`` wakes the query
-after a change.
+Each class implements the protocol ``blocking_queries.Topic``.
 
 A ``Table`` lists something from all services, and wakes its queries after a change to any instance.
 A ``DigestTable`` wakes them only if the change affects the property that they list, such as the
@@ -39,11 +37,7 @@ class Table:
     is_slow = False
 
     def __init__(self, reads: ReadView, others: Callable[[], Revision]) -> None:
-        """Create the topic.
-
-        ``others`` returns the latest revision of any additional data that the query reads, such as
-        nodes.
-        """
+        """``others`` returns the latest revision of any other data that the query reads."""
         self._reads = reads
         self._others = others
         # The index at which the waiting queries were last woken.
@@ -53,10 +47,7 @@ class Table:
         self._wake_task: asyncio.Task[None] | None = None
 
     async def refresh(self) -> None:
-        """Bring the index up to date.
-
-        The base implementation does nothing. ``DigestTable`` overrides it.
-        """
+        """Bring the index up to date, which only a ``DigestTable`` needs."""
 
     # The Topic interface
 
@@ -272,7 +263,6 @@ class ServiceTopic(msgspec.Struct, eq=False):
     name: ServiceName
 
     def index(self) -> Revision:
-        """Return the revision of the service's last change. See ``service_index``."""
         return service_index(self.reads.catalog, self.name)
 
     def has_changed(self, since: Revision) -> bool:
@@ -283,11 +273,10 @@ class ServiceTopic(msgspec.Struct, eq=False):
         return catalog.may_have_changed(self.name, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` whenever the service changes. Return a function that cancels the watch.
+        """Register the blocking query as a watcher of the service.
 
-        The blocking query is registered as a watcher of the service. Draining an instance waits
-        until all watchers have confirmed the change or ended. This watcher ends when the woken
-        query runs, so a drain waits for that.
+        Draining an instance waits until all watchers have confirmed the change or ended. This
+        watcher ends when the woken query runs, so a drain waits for that.
         """
         stop = wake_on_change(self.reads, self.name, wake, delays_drains=True)
         unwatch = self.services.watch_checks(self.name, wake)
@@ -353,15 +342,10 @@ class KeyTopic(msgspec.Struct, eq=False):
     was_woken: bool = False  # True once the watch has reported a change to the key.
 
     def index(self) -> Revision:
-        """Return the key's revision, or the key store's revision if the key does not exist."""
         pair = self.reads.catalog.keys.find(self.key)
         return self.reads.catalog.keys.revision if pair is None else pair.revision
 
     def has_changed(self, since: Revision) -> bool:
-        """Return True if the key was set or deleted after ``since``.
-
-        If the key does not exist, return True if any key was changed after ``since``.
-        """
         return self.was_woken or self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
@@ -387,14 +371,9 @@ class PrefixTopic(msgspec.Struct, eq=False):
     was_woken: bool = False
 
     def index(self) -> Revision:
-        """Return the revision of the last change under the prefix.
-
-        If no key has the prefix, return the revision of the whole key store.
-        """
         return self.reads.catalog.keys.revision_under(self.prefix)
 
     def has_changed(self, since: Revision) -> bool:
-        """Return True if a key under the prefix was set or deleted after ``since``."""
         return self.was_woken or self.reads.catalog.keys.has_changed_under(self.prefix, since)
 
     def watch(self, wake: Wake) -> Callable[[], None]:

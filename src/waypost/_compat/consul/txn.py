@@ -15,7 +15,6 @@ Source: Consul's documentation of transactions, and ``agent/consul/state/txn`` i
 
 import base64
 import binascii
-from collections.abc import Callable, Mapping
 from typing import Any, Final, Literal, assert_never
 
 import msgspec
@@ -49,6 +48,7 @@ from waypost._compat.consul.check_view import render_check
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.kv import pair_view
 from waypost._compat.consul.names import node_of, qualified_id
+from waypost._compat.consul.node_view import NodesView
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
 from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.catalog.keys.pairs import Miss
@@ -106,14 +106,9 @@ class CheckStep(msgspec.Struct):
 class NodeAddresses:
     """Tracks node addresses while a transaction's operations are parsed in order."""
 
-    def __init__(self, address: Callable[[str], str], servers: Mapping[str, str]) -> None:
-        """Create the tracker.
-
-        ``address`` looks up a node's address in the catalog. ``servers`` maps the name of each
-        registry server to its host.
-        """
-        self.servers = servers
-        self._address = address
+    def __init__(self, nodes: NodesView) -> None:
+        self.servers = nodes.servers
+        self._nodes = nodes
         self._set: dict[str, str] = {}
 
     def put(self, entry: NodeEntry) -> None:
@@ -122,32 +117,13 @@ class NodeAddresses:
 
     def address(self, node: str) -> str:
         """Return a node's address, preferring one set earlier in the transaction."""
-        return self._set.get(node) or self._address(node)
+        return self._set.get(node) or self._nodes.address(node, "127.0.0.1")
 
 
 def _needs_address(step: Any) -> bool:
     if not isinstance(step, ServiceStep):
         return False
     return _VERBS.get(step.verb) == "set" and not step.service.address
-
-
-def _catalog_operation(
-    step: NodeStep | ServiceStep | CheckStep, addresses: NodeAddresses, namespace: str
-) -> OnNode | OnService | OnCheck | str:
-    """Convert one entry of the request to a registry operation.
-
-    If the entry is invalid, return an error message instead.
-    """
-    try:
-        match step:
-            case NodeStep():
-                return _on_node(step, addresses)
-            case ServiceStep():
-                return _on_service(step, addresses, namespace)
-            case CheckStep():
-                return _on_check(step, addresses)
-    except (Invalid, ConsulError) as error:
-        return error.message
 
 
 def _on_node(step: NodeStep, addresses: NodeAddresses) -> OnNode:
@@ -169,8 +145,7 @@ def _on_node(step: NodeStep, addresses: NodeAddresses) -> OnNode:
         validate_node(entry)
         addresses.put(entry)
 
-    is_server = form.node in addresses.servers
-    return OnNode(verb, entry, cas, is_server)
+    return OnNode(verb, entry, cas, is_server=form.node in addresses.servers)
 
 
 def _on_service(step: ServiceStep, addresses: NodeAddresses, namespace: str) -> OnService:
@@ -317,8 +292,7 @@ async def transact(call: Call) -> BufferedResponse:
     if any(_needs_address(step) for step in steps):
         await call.catch_up_with_leader()
 
-    nodes = call.view().nodes
-    addresses = NodeAddresses(lambda name: nodes.address(name, "127.0.0.1"), nodes.servers)
+    addresses = NodeAddresses(call.view().nodes)
     operations: list[Operation] = []
     errors: list[_Error] = []
     for number, step in enumerate(steps):
@@ -355,15 +329,22 @@ def _decode_steps(content: bytes) -> list[_StepForm]:
 
 
 def _operation_or_error(step: _Step, addresses: NodeAddresses, namespace: str) -> Operation | str:
-    """Convert one entry of the request to a registry operation.
-
-    If the entry is invalid, return an error message instead.
-    """
+    """Convert a step to an operation, or return an error message if the step is invalid."""
     if step is None:
         return "No operation was specified. Set one of KV, Node, Service or Check."
     if isinstance(step, _Kv):
         return _key_operation(step, namespace)
-    return _catalog_operation(step, addresses, namespace)
+
+    try:
+        match step:
+            case NodeStep():
+                return _on_node(step, addresses)
+            case ServiceStep():
+                return _on_service(step, addresses, namespace)
+            case CheckStep():
+                return _on_check(step, addresses)
+    except (Invalid, ConsulError) as error:
+        return error.message
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
@@ -377,10 +358,6 @@ def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
 
 
 def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
-    """Convert one entry of the request to a registry operation.
-
-    If the entry is invalid, return an error message instead.
-    """
     key = full_key(step.key, namespace)
     index = step.index
     session = full_key(step.session, namespace) if step.session else ""

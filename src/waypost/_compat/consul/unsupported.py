@@ -25,7 +25,6 @@ EMPTY: Final = (
     "query",
 )
 
-_ACL: Final = "ACL support disabled"
 _REASONS: Final = {
     "config": "Waypost has no service mesh, so it has no config entries.",
     "connect": "Waypost has no service mesh, so it has no intentions or Connect certificates.",
@@ -60,7 +59,7 @@ def why_absent(path: str) -> ConsulError:
     """Return the error for an unknown or unsupported path, which is relative to ``/v1/``."""
     parts = path.split("/")
     if parts[0] == "acl" or parts[:2] == ["agent", "token"]:
-        return ConsulError(401, _ACL)
+        return ConsulError(401, "ACL support disabled")
     reason = _REASONS.get("/".join(parts[:2])) or _REASONS.get(parts[0])
     if reason is not None:
         return ConsulError(404, f"/v1/{path[:200]} is not supported. {reason}")
