@@ -157,13 +157,7 @@ def with_facts(instance: Instance) -> Instance:
     weight = _weight_of(instance, own_meta)
 
     return replace(
-        instance,
-        weight=weight,
-        zone=zone,
-        version=version,
-        tags=tags,
-        meta=own_meta,
-        ports=ports,
+        instance, weight=weight, zone=zone, version=version, tags=tags, meta=own_meta, ports=ports
     )
 
 

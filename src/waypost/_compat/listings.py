@@ -16,7 +16,7 @@ the second applies to an instance with a warning. Other APIs record only one.
 """
 
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
 
 from waypost._base.protocol.overrides import weight_in
 from waypost.model._limits import PORTS_MAX
@@ -75,17 +75,12 @@ def without_additions(meta: dict[str, str]) -> dict[str, str]:
         return meta
 
     added = {ADDED_KEY, *added_items(meta)}
-    if _has_listed_weight(meta):
-        added.add("weight")
+    if weights_to_restore(weight_in(meta), meta):
+        added.add("weight")  # A listing has replaced it, and the client has not changed it.
 
     # A client can name any key as added, but must not remove those that an API or a sync relies on.
     removable = {key for key in added if key.startswith(_REMOVABLE_PREFIXES)}
     return {key: text for key, text in meta.items() if key not in removable}
-
-
-def _has_listed_weight(meta: dict[str, str]) -> bool:
-    """Return True if a listing has replaced the key "weight", and the client has not changed it."""
-    return bool(weights_to_restore(weight_in(meta), meta))
 
 
 def weights_to_restore(sent_weight: float | None, meta: Mapping[str, str | None]) -> list[float]:
@@ -95,30 +90,16 @@ def weights_to_restore(sent_weight: float | None, meta: Mapping[str, str | None]
     30 or no weight. If the client has chosen another weight, or the metadata has no valid item,
     there is nothing to restore and the result is empty.
     """
-    record = _recorded_weights(meta)
-    if record is None:
-        return []
-    is_unchanged = sent_weight in (None, record.listed)
-    return record.registered if is_unchanged else []
-
-
-class _RecordedWeights(NamedTuple):
-    listed: float
-    registered: list[float]
-
-
-def _recorded_weights(meta: Mapping[str, str | None]) -> _RecordedWeights | None:
-    """Parse the item ``weights:LISTED:REGISTERED``. Return None if it is missing or invalid."""
-    items = meta.get(ADDED_KEY) or ""
-    _, _, last_item = items.rpartition(",")
+    _, _, last_item = (meta.get(ADDED_KEY) or "").rpartition(",")
     if not last_item.startswith(_WEIGHTS_PREFIX):
-        return None
+        return []
 
     try:
         numbers = last_item.removeprefix(_WEIGHTS_PREFIX).split(":", maxsplit=2)
         listed, *registered = map(float, numbers)
     except ValueError:
-        return None
+        return []
 
     are_valid = all(0 <= weight < 2**31 for weight in registered)
-    return _RecordedWeights(listed, registered) if are_valid else None
+    is_unchanged = sent_weight in (None, listed)
+    return registered if are_valid and is_unchanged else []

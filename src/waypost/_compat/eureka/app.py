@@ -160,7 +160,6 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self._registering = KeyLocks()
 
     def filtered_for(self, reads: ReadView) -> EurekaApi:
-        """Return a copy of the API that only exposes the data visible through ``reads``."""
         filtered = EurekaApi(self.features, reads, ViewSelector(reads, unfiltered=self._views))
         filtered._registering = self._registering
         return filtered
@@ -182,7 +181,6 @@ class EurekaApi(HttpApi[Route[Handler]]):
     async def call(
         self, route: Route[Handler], request: Request, parameters: dict[str, str]
     ) -> Response:
-        """Percent-decode the path parameters and call the route's handler."""
         decoded = {name: unquote(value) for name, value in parameters.items()}
         return await super().call(route, request, decoded)
 
@@ -381,11 +379,7 @@ def _service_of(request: Request, app: str) -> ServiceName:
 
 
 def _query(request: Request) -> dict[str, str]:
-    """Parse the query string into a dict.
-
-    Unknown parameters are accepted, because Eureka client libraries send various additional
-    parameters.
-    """
+    # Unknown parameters are accepted, because Eureka's client libraries send various others.
     return dict(query_pairs(request.query_string))
 
 

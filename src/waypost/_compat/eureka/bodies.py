@@ -38,7 +38,6 @@ CLASS: Final = "@class"  # The field that names the Java class of an object.
 # The Java class with which Eureka marks empty metadata.
 EMPTY_MAP: Final = "java.util.Collections$EmptyMap"
 
-_CLASSES: Final = {AMAZON: "com.netflix.appinfo.AmazonInfo"}
 DEFAULT_CENTER_CLASS: Final = "com.netflix.appinfo.InstanceInfo$DefaultDataCenterInfo"
 INTEGER = re.compile(r"-?[0-9]{1,18}")
 
@@ -98,7 +97,7 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 def class_of(data_center: str) -> str:
-    return _CLASSES.get(data_center, DEFAULT_CENTER_CLASS)
+    return "com.netflix.appinfo.AmazonInfo" if data_center == AMAZON else DEFAULT_CENTER_CLASS
 
 
 # From InstanceInfo to nested dictionaries
@@ -168,8 +167,8 @@ def read_info(fields: Fields) -> InstanceInfo:
     status = read_status(_text(fields, "status") or "UP", "status")
     metadata = _pairs(fields, "metadata")
     # A client may register a spare that it has copied from a list. Its real status is UP.
-    spare_mark = metadata.pop(SPARE_KEY, "")
-    if spare_mark and status == "UNKNOWN":
+    was_spare = metadata.pop(SPARE_KEY, "")
+    if was_spare and status == "UNKNOWN":
         status = "UP"
 
     return InstanceInfo(

@@ -55,7 +55,7 @@ from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, list_cooperatively
-from waypost.model import Change, ChangeKind, InstanceId, Record, ServiceName, written_name
+from waypost.model import Change, ChangeKind, InstanceId, ServiceName, written_name
 
 _ACTIONS: Final[dict[ChangeKind, Action]] = {
     "up": "ADDED",
@@ -103,20 +103,13 @@ async def recent_changes(
     return entries
 
 
-def all_as_added(views: dict[ServiceName, ApplicationView]) -> Iterator[DeltaEntry]:
-    """Yield every instance as added. Use this if the history is too short for a delta."""
-    for service, view in views.items():
-        for instance_id in view.instances:
-            yield DeltaEntry(service, instance_id, "ADDED")
-
-
 class NodeCaches:
     """The indexes, rendered applications and responses that all catalog views of a node share."""
 
     def __init__(self, unfiltered: ReadView) -> None:
         remote_sites = unfiltered.site_names[1:]  # The first name is that of the local site.
         sites = [unfiltered, *map(unfiltered.at_site, remote_sites)]
-        self.by_id = [InstanceIndex(site, _id_of) for site in sites]
+        self.by_id = [InstanceIndex(site, lambda record: [record.instance.id]) for site in sites]
         self.by_address = [InstanceIndex(site, addresses_of) for site in sites]
         self.responses = SharedResponses()
         self._unfiltered = unfiltered
@@ -140,7 +133,6 @@ class CatalogView:
 
     Args:
         reads: The services that the clients may see, at the local site and in ``regions``.
-        caches: The node's caches.
         regions: The other sites that the clients have asked for, which Eureka calls regions.
         namespace: The namespace whose services are listed. The value "" lists all services, and
             ``WITHOUT_NAMESPACE`` lists those that have no namespace.
@@ -196,7 +188,11 @@ class CatalogView:
         catalog = self._reads.catalog
         history = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         if history is None:  # The history does not cover the whole window.
-            entries: Iterable[DeltaEntry] = all_as_added(applications)
+            entries: Iterable[DeltaEntry] = (
+                DeltaEntry(service, instance_id, "ADDED")
+                for service, view in applications.items()
+                for instance_id in view.instances
+            )
         else:
             entries = await recent_changes(history, applications, catalog.now_ms)
 
@@ -258,11 +254,7 @@ class CatalogView:
         Return None if no visible service has such an instance.
         """
         services = await _services_with(self._caches.by_id, instance_id)
-
-        def rank(service: ServiceName) -> int:
-            return 0 if is_allowed(Deregister(service, instance_id)) else 1
-
-        services.sort(key=rank)
+        services.sort(key=lambda service: not is_allowed(Deregister(service, instance_id)))
         for service in filter(self._lists, services):
             if encoded := self.instance(service, instance_id, form):
                 return encoded
@@ -350,10 +342,6 @@ async def _services_with(indexes: list[InstanceIndex[str]], key: str) -> list[Se
     for index in indexes:
         services += [record.instance.service for record in await index.find(key)]
     return services
-
-
-def _id_of(record: Record) -> list[InstanceId]:
-    return [record.instance.id]
 
 
 class ViewSelector:

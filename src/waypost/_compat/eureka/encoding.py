@@ -91,16 +91,16 @@ def hash_code(counts: Counter[Status]) -> str:
 
 async def compress(body: list[bytes]) -> list[bytes]:
     """Compress a response body with gzip in a worker thread."""
-    return await asyncio.to_thread(_gzip, body)
+
+    def gzip() -> list[bytes]:
+        compressor = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=GZIP)
+        return [*map(compressor.compress, joined(body)), compressor.flush()]
+
+    return await asyncio.to_thread(gzip)
 
 
 def is_worth_compressing(body: list[bytes]) -> bool:
     return sum(map(len, body)) >= _GZIP_BYTES_MIN
-
-
-def _gzip(body: list[bytes]) -> list[bytes]:
-    compressor = zlib.compressobj(zlib.Z_BEST_SPEED, wbits=GZIP)
-    return [*map(compressor.compress, joined(body)), compressor.flush()]
 
 
 class _Posted(msgspec.Struct, frozen=True, gc=False):
@@ -109,7 +109,23 @@ class _Posted(msgspec.Struct, frozen=True, gc=False):
 
 async def read_posted_instance(request: Request) -> InstanceInfo:
     """Read and parse the request's body, or raise ``Invalid`` or ``BodyTooLarge``."""
-    return _parse_instance(request, await _read_decompressed(request))
+    body = await _read_decompressed(request)
+    if not body.strip():
+        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
+
+    is_declared_xml = "xml" in request.headers.get("content-type", "").lower()
+    if is_declared_xml or body.lstrip().startswith(b"<"):
+        root, fields = parse(body)
+        if root != "instance":
+            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
+        return read_info(fields)
+
+    try:
+        return read_info(msgspec.json.decode(body, type=_Posted).instance)
+    except UNDECODABLE as error:
+        raise Invalid(
+            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
+        ) from None
 
 
 async def _read_decompressed(request: Request) -> bytes:
@@ -139,22 +155,3 @@ async def _read_decompressed(request: Request) -> bytes:
     if not unpacker.eof:
         raise Invalid("The gzip body is truncated.", field="body")
     return body
-
-
-def _parse_instance(request: Request, body: bytes) -> InstanceInfo:
-    if not body.strip():
-        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
-
-    is_declared_xml = "xml" in request.headers.get("content-type", "").lower()
-    if is_declared_xml or body.lstrip().startswith(b"<"):
-        root, fields = parse(body)
-        if root != "instance":
-            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
-        return read_info(fields)
-
-    try:
-        return read_info(msgspec.json.decode(body, type=_Posted).instance)
-    except UNDECODABLE as error:
-        raise Invalid(
-            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
-        ) from None

@@ -44,21 +44,14 @@ from waypost.model import NO_PORT, Instance, Record, validate_instance
 
 PREFIX: Final = "eureka."
 
-# The key in `Instance.ports` that holds Eureka's secure (TLS) port, if the port is enabled.
-SECURE: Final = "secure"
+SECURE: Final = "secure"  # The name in `Instance.ports` of the secure port, if that is enabled.
 
-# The metadata key for the hostname. Only instances that were registered through the Eureka API have
-# this key.
-_HOST: Final = PREFIX + "hostName"
+# The metadata keys.
+_HOST: Final = PREFIX + "hostName"  # Only instances that were registered through this API have it.
+_PORT: Final = PREFIX + "port"  # The number of the plain port, only if that is disabled.
+_SECURE_PORT: Final = PREFIX + "securePort"  # Likewise, unless the number is the default.
 
-# The metadata key for the number of the plain port. It is present only if that is disabled.
-_PORT: Final = PREFIX + "port"
-
-# The metadata key for the number of a disabled secure port, unless that is the default.
-_SECURE_PORT: Final = PREFIX + "securePort"
-
-# The metadata key that records which ports a client enabled with the port number 0. The value is a
-# comma-separated list that contains `port`, `securePort` or both.
+# The ports that a client has enabled with the number 0: `port`, `securePort` or both, with a comma.
 _NO_PORT: Final = PREFIX + "noPort"
 
 _COUNTRY: Final = PREFIX + "countryId"
@@ -80,7 +73,6 @@ _MY_CENTER_CLASS: Final = "com.netflix.appinfo.MyDataCenterInfo"
 # The values of the Java enum `DataCenterInfo.Name`.
 _DATA_CENTERS: Final = (DATA_CENTER, AMAZON, "Netflix")
 
-_LEASE_FACTOR: Final = 2  # Eureka multiplies the requested lease duration. See `ttl_ms_of`.
 _INT_MAX: Final = 2**31 - 1  # Java's `int`, the type of Eureka's durations and country ids.
 _LONG_MAX: Final = 2**63 - 1  # Java's `long`, the type of Eureka's timestamps.
 
@@ -89,10 +81,7 @@ _LONG_MAX: Final = 2**63 - 1  # Java's `long`, the type of Eureka's timestamps.
 
 
 def instance_of(info: InstanceInfo) -> Instance:
-    """Convert a Eureka instance to a Waypost instance.
-
-    Raise ``Invalid`` if a field is invalid.
-    """
+    """Convert a Eureka instance to a Waypost instance, or raise ``Invalid``."""
     port, ports = _waypost_ports(info)
     zone = info.metadata.get("zone", "")
     if not zone and info.data_center.name == AMAZON:
@@ -170,7 +159,7 @@ def ttl_ms_of(info: InstanceInfo) -> int:
     ``com.netflix.eureka.lease.Lease.isExpired``. Without the doubling, a client whose heartbeat
     interval equals its lease duration would expire between heartbeats.
     """
-    return _LEASE_FACTOR * 1000 * min(info.duration_s, _INT_MAX)
+    return 2 * 1000 * min(info.duration_s, _INT_MAX)
 
 
 # From a Waypost instance to InstanceInfo
@@ -184,10 +173,7 @@ def dirty_ms_of(record: Record) -> int:
 def info_of_record(
     record: Record, *, status: Status, override: Status, ttl_ms: int
 ) -> InstanceInfo:
-    """Convert a Waypost record to a Eureka instance.
-
-    ``ttl_ms`` is the instance's lease duration, or 0 if the instance has no lease.
-    """
+    """``ttl_ms`` is the instance's lease duration, or 0 if the instance has no lease."""
     instance = record.instance
     duration_s = min((ttl_ms + 999) // 1000, _INT_MAX)  # Round up to whole seconds.
     is_from_other_api = _HOST not in instance.meta

@@ -52,8 +52,7 @@ def health_with_override(status: Status, override: Status) -> tuple[Health, str,
         return health_of(status)
     # An override does not hide that an instance reports itself as down, starting or unknown.
     effective = override if status in ("UP", "OUT_OF_SERVICE") else status
-    health = _HEALTHS[effective]
-    return health, f"override: {override}", _OVERRIDE_CAUSES[override]
+    return _HEALTHS[effective], f"override: {override}", _OVERRIDE_CAUSES[override]
 
 
 def override_of(record: Record) -> Status:
