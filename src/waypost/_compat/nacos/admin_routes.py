@@ -35,8 +35,6 @@ _CLUSTER_SETTINGS: Final[_Fields] = {
     "useInstancePortForCheck": True,
     "metadata": {},
 }
-_GLOBAL_NAMESPACE = 0
-_CUSTOM_NAMESPACE = 2
 
 
 class AdminRoutes:
@@ -153,7 +151,7 @@ class AdminRoutes:
                 "namespaceShowName": name,
                 "namespaceDesc": "",
                 "configCount": counts[name],
-                "type": _GLOBAL_NAMESPACE if name == PUBLIC else _CUSTOM_NAMESPACE,
+                "type": 0 if name == PUBLIC else 2,  # Nacos calls these "global" and "custom".
             }
             for name in (PUBLIC, *sorted(custom_names))
         ]

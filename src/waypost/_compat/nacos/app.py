@@ -187,11 +187,7 @@ class NacosApi(HttpApi[_Route]):
         return routes
 
     def filtered_for(self, reads: ReadView) -> Self:  # noqa: ARG002
-        """Return this API unchanged.
-
-        No filtered copy is needed, because the catalog view checks the principal's permissions on
-        every read.
-        """
+        """Return this API unchanged, because the catalog view checks permissions on every read."""
         return self
 
     def close(self) -> None:
@@ -232,7 +228,6 @@ class NacosApi(HttpApi[_Route]):
         request: Request,
         parameters: dict[str, str],  # noqa: ARG002
     ) -> Response:
-        """Call the route's handler, and encode its result in the format of the API version."""
         result = await route.handler(await read_parameters(request))
         if isinstance(result, BufferedResponse | ChunkedResponse):
             return result

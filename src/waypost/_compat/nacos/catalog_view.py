@@ -42,10 +42,7 @@ class CatalogView:
         self._budget = CacheBudget()
 
     def host_list(self, name: NacosName, principal: Principal | None) -> HostList:
-        """Return the host list of a service.
-
-        Raise ``Denied`` if the principal is not allowed to resolve the service.
-        """
+        """Return the host list of a service, or raise ``Denied``."""
         services = _visible_services(principal, name)
         list_class = HostList
         has_other_sites = self._across is not self._reads

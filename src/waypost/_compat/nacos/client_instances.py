@@ -85,16 +85,15 @@ class Standby:
         due: list[Register] = []
         for instance_id, own in list(self._records.items()):
             current = self._reads.catalog.find(own.instance.service, instance_id)
+            was_drained_by_others = own.health == "draining" and own.cause != "nacos_disabled"
             if current is None or current.suspect:
                 instance = replace(own.instance, incarnation=0)
                 due.append(Register(instance, own.session, own.health, own.why, own.cause))
                 self.forget(instance_id)
             elif current.session == own.session:
                 self.forget(instance_id)
-            elif _was_drained_by_others(own) and current.health != "draining":
-                # The instance is no longer draining in the catalog. Update the saved record, so
-                # that a later re-registration does not put the instance back into the draining
-                # state.
+            elif was_drained_by_others and current.health != "draining":
+                # The drain has ended, so a later registration must not begin it again.
                 self._records[instance_id] = replace(own, health="passing", why="", cause="")
 
         self._update_watches()
@@ -122,11 +121,6 @@ class Standby:
 
     def send_bookmark(self, revision: int) -> None:
         pass
-
-
-def _was_drained_by_others(record: Record) -> bool:
-    """Return True if an instance is draining although its own client has not disabled it."""
-    return record.health == "draining" and record.cause != "nacos_disabled"
 
 
 class WriteQueue(msgspec.Struct, eq=False):
@@ -339,9 +333,7 @@ class ClientInstances:
                 for outcome in done.outcomes:
                     unwrap(outcome)
         except WaypostError:
-            # Close the connection. The client will reconnect and register all of its instances
-            # again.
-            connection.send_away()
+            connection.send_away()  # The client will reconnect and register all instances again.
 
     # Sessions
 

@@ -276,11 +276,9 @@ class ConfigRoutes:
         ``tenant`` is Nacos's word for a namespace. It is shown as the client has sent it.
         """
         head = page_fields(len(matching), params.page_no, params.page_size)
-        open_object = msgspec.json.encode(head).removesuffix(b"}")
-        parts = [open_object + b',"pageItems":[']
-        async for config, pair in cooperatively(
-            page_of(matching, params.page_no, params.page_size)
-        ):
+        parts = [msgspec.json.encode(head).removesuffix(b"}") + b',"pageItems":[']
+        page = page_of(matching, params.page_no, params.page_size)
+        async for config, pair in cooperatively(page):
             self._features.keys.note_read(pair.key, PRINCIPAL.get())
             as_sent = msgspec.structs.replace(config, tenant=tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))

@@ -60,8 +60,9 @@ _PING_NS: Final = 20_000_000_000
 # An idle connection is closed after this time. A working client sends a health check every 5 s.
 _SILENT_NS: Final = 30_000_000_000
 
-_ABILITIES: Final = {"supportPersistentInstanceByGrpc": True}
-_SETUP_ACK: Final = payloads.payload_of("SetupAckRequest", {"abilityTable": _ABILITIES})
+_SETUP_ACK: Final = payloads.payload_of(
+    "SetupAckRequest", {"abilityTable": {"supportPersistentInstanceByGrpc": True}}
+)
 _HEALTHY: Final = success(payloads.HealthCheckRequest)
 _REGISTERED: Final = success(InstanceRequest, type="registerInstance")
 _NAMING_READS: Final = (payloads.ServiceQueryRequest, payloads.SubscribeServiceRequest)
@@ -371,7 +372,6 @@ class ConnectedClient(GrpcConnection):
         hosts: HostList,
         principal: Principal | None,
     ) -> bytes:
-        """Handle a query for a service, or a change to a subscription."""
         if isinstance(request, payloads.ServiceQueryRequest):
             hosts.require_complete()
             return hosts.query_response(request.cluster or "", bool(request.healthy_only))
@@ -394,11 +394,7 @@ class ConnectedClient(GrpcConnection):
     async def _listen(
         self, request: payloads.ConfigBatchListenRequest, principal: Principal | None
     ) -> list[dict[str, str]]:
-        """Add or remove subscriptions to configurations.
-
-        Return the subscribed configurations whose MD5 hash differs from the hash that the client
-        sent.
-        """
+        """Add or remove subscriptions. Return the configurations whose MD5 is not the client's."""
         changed: list[dict[str, str]] = []
         reads = self._clients.registry.view(principal)
         async for config in cooperatively(request.config_listen_contexts or ()):

@@ -171,10 +171,7 @@ class GrpcConnection(asyncio.Protocol, ABC):
 
     @abstractmethod
     def hold_undelivered(self, size: int) -> None:
-        """Record that ``_undelivered`` now holds ``size`` bytes of requests.
-
-        Raise an error if ``size`` exceeds the limit.
-        """
+        """Record that ``_undelivered`` now holds ``size`` bytes. Raise if that is too much."""
 
     # Sending
 

@@ -23,11 +23,7 @@ _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 
 
 def claimant_of(rows: Iterable[Row]) -> NacosName | None:
-    """Return the Nacos name that claims a service.
-
-    The claimant is the name used by the oldest instance that was registered through the Nacos API.
-    Return None if the service has no such instance.
-    """
+    """Return the Nacos name of the oldest row that was registered through this API, or None."""
     for row in rows:
         if _PACKED_NAME_KEY not in row:
             continue
@@ -38,7 +34,6 @@ def claimant_of(rows: Iterable[Row]) -> NacosName | None:
 
 
 def claimant_in(service: ServiceEntry | None) -> NacosName | None:
-    """Return the Nacos name that claims a service, or None if there is no such service or name."""
     return None if service is None else claimant_of(service.rows.values())
 
 
@@ -150,10 +145,7 @@ class HostFinder:
         """
         await self._node.barrier()
         record = self.find(name, host)
-        if record:
-            service = record.instance.service
-        else:
-            service = self.service_of(name) or name.plain
+        service = record.instance.service if record else self.service_of(name) or name.plain
         require(Deregister(service, id_of(name, host)))  # This only checks the permission.
         return record
 

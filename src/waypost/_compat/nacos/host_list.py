@@ -9,16 +9,12 @@ import asyncio
 import itertools
 from collections import OrderedDict
 from collections.abc import Callable
-from typing import Final, Protocol
+from functools import cached_property
+from typing import Final
 
 import msgspec
 
-from waypost._compat.nacos.host_snapshot import (
-    HostSnapshot,
-    ServiceRows,
-    encode_hosts,
-    estimate_size,
-)
+from waypost._compat.nacos.host_snapshot import HostSnapshot, ServiceRows, encode_hosts
 from waypost._compat.nacos.names import NacosName, read_name, read_part
 from waypost._compat.nacos.payloads import ServiceQueryRequest, payload_of, success
 from waypost._server.catalog.rows import unpack
@@ -44,22 +40,14 @@ _RESTAMP_MS: Final = 1_000
 
 _PAYLOADS_MAX: Final = 16  # Cached per host list. Each cluster filter needs its own payload.
 _LIST_BYTES = 4_096  # The estimated overhead of a host list's Python objects.
+_HOST_BYTES = 300  # Likewise for a host, without its JSON.
 # The request ids with which clients acknowledge pushes.
 push_ids: Final = map(str, itertools.count(1))
 
 
-class CachedList(Protocol):
-    """A host list, which can rebuild its cached encodings at any time."""
-
-    @property
-    def is_gone(self) -> bool: ...
-
-    def clear(self) -> None: ...
-
-
 class CacheBudget:
     def __init__(self) -> None:
-        self._sizes: OrderedDict[CachedList, int] = OrderedDict()
+        self._sizes: OrderedDict[HostList, int] = OrderedDict()
         self._total = 0
         self._swept_ms = 0
 
@@ -71,12 +59,8 @@ class CacheBudget:
             for hosts in gone:
                 self._total -= self._sizes.pop(hosts)
 
-    def record_size(self, hosts: CachedList, size: int) -> None:
-        """Record the new size of a host list, in bytes.
-
-        If the total exceeds ``CACHE_BYTES_MAX``, clear other lists, starting with the least
-        recently updated.
-        """
+    def record_size(self, hosts: HostList, size: int) -> None:
+        """Record a list's size in bytes, and clear the least recently updated ones to make room."""
         self._total += size - self._sizes.pop(hosts, 0)
         while self._sizes and self._total > CACHE_BYTES_MAX:
             oldest, freed = self._sizes.popitem(last=False)
@@ -167,11 +151,7 @@ class HostList:
                     await in_slices(self._replace_snapshot())
 
     def hosts(self, clusters: str, healthy_only: bool = False) -> list[bytes]:
-        """Return the JSON of each host.
-
-        ``clusters`` is a comma-separated list of the clusters to include. An empty string includes
-        all clusters.
-        """
+        """Return the JSON of each host in the comma-separated ``clusters`` (empty for all)."""
         self._refresh()
         hosts = self._snapshot.hosts or []
         wanted: set[str] = set()
@@ -233,10 +213,7 @@ class HostList:
         return payload
 
     def push(self, clusters: str) -> tuple[str, bytes]:
-        """Return the id and payload of a push message.
-
-        The id stays the same until the host list changes.
-        """
+        """Return the id and payload of a push. The id stays the same until the list changes."""
         self._refresh()
         push_id = f"{self._push_id}:{clusters}"
 
@@ -320,7 +297,7 @@ class HostList:
             service_revisions=service_revisions,
             rule=rule,
             hosts=hosts,
-            size_bytes=estimate_size(hosts),
+            size_bytes=_HOST_BYTES * len(hosts) + sum(len(host.json) for host in hosts),
         )
         self.revision = revision
         self._report_size()
@@ -333,16 +310,10 @@ class HostsAcrossSites(HostList):
     exists.
     """
 
-    def __init__(
-        self,
-        reads: ReadView,
-        wall_ms: Callable[[], int],
-        name: NacosName,
-        services: tuple[ServiceName, ...],
-        budget: CacheBudget,
-    ) -> None:
-        super().__init__(reads, wall_ms, name, services, budget)
-        self._without_site, _ = split_site(reads, name)
+    @cached_property
+    def _without_site(self) -> NacosName:
+        name, _ = split_site(self.reads, self.name)
+        return name
 
     def _read_rows(self) -> ServiceRows:
         """Return the rows of the service with the exact name, or else those at the named site."""

@@ -31,8 +31,6 @@ from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps, batches
 from waypost.model import NACOS_NAME_KEY, Record, Role
 
-_HOST_BYTES = 300  # The estimated overhead of a host's Python objects, without its JSON.
-
 
 class EncodedHost(msgspec.Struct, frozen=True, gc=False):
     """The JSON of a host, and the fields by which a query selects hosts."""
@@ -156,7 +154,3 @@ def _encode_row(
 ) -> EncodedHost | None:
     offer = Offer(role, is_listed, 0.0, weight, must_state_weight, scaled_weight)
     return encode_host(name, unpack(row), offer)
-
-
-def estimate_size(hosts: list[EncodedHost]) -> int:
-    return _HOST_BYTES * len(hosts) + sum(len(host.json) for host in hosts)

@@ -94,11 +94,7 @@ class ListedHost(Host, frozen=True, rename="camel", gc=False):
 
 
 def timeouts_ms(metadata: Mapping[str, str | None] | None) -> tuple[int, int, int]:
-    """Return a Nacos instance's heartbeat interval, unhealthy timeout and removal timeout.
-
-    The values are in milliseconds. They are read from the metadata, with Nacos's defaults as a
-    fallback.
-    """
+    """Return a host's heartbeat interval, unhealthy timeout and removal timeout."""
 
     def setting(key: str, default: int) -> int:
         text = (metadata or {}).get(f"preserved.{key}") or ""
@@ -159,15 +155,7 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     if zone == DEFAULT_CLUSTER:
         zone = ""
     as_sent = Instance(
-        service=service,
-        id=id_of(name, host),
-        host=host.bare_ip,
-        port=port,
-        weight=weight,
-        zone=zone,
-        version="",
-        tags=(),
-        meta=meta,
+        service, id_of(name, host), host.bare_ip, port, weight=weight, zone=zone, meta=meta
     )
     instance = with_facts(as_sent)
 

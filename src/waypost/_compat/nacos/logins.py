@@ -43,10 +43,7 @@ _NO_LOGIN: Final = ("", 0, None)
 
 
 def login_token(node: Node, identity: str, token_hash: bytes) -> str:
-    """Create a login token for an identity.
-
-    The login token becomes invalid when the access token with hash ``token_hash`` is revoked.
-    """
+    """Create a login token that is valid until it expires or the access token is revoked."""
     ends_s = node.wall_ms() // 1000 + LOGIN_S + _CLOCK_SKEW_S
     payload = f"{quote(identity[:256])}.{ends_s}"
     signing_key = _keys(node)[0]

@@ -111,14 +111,9 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     def host(self) -> Host:
         if self.beat:
             beat = _decode("beat", self.beat, Beat)
+            cluster = beat.cluster or self.cluster_name
             pairs = _as_texts(beat.metadata)
-            return Host(
-                beat.ip,
-                beat.port,
-                beat.weight,
-                cluster_name=beat.cluster or self.cluster_name,
-                metadata=pairs,
-            )
+            return Host(beat.ip, beat.port, beat.weight, cluster_name=cluster, metadata=pairs)
 
         if not self.ip or self.port is None:
             field = "port" if self.ip else "ip"
