@@ -60,10 +60,7 @@ class Backend(ABC):
 
     @abstractmethod
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """Return the entry that the registry would report after ``copy`` is written to it.
-
-        See ``wanted_copies.BackendView.stored`` for details.
-        """
+        """See ``reconciler.BackendView.stored``."""
 
     @abstractmethod
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:

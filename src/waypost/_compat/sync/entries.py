@@ -108,9 +108,7 @@ def copy_of(entry: BackendEntry, source: str, spelling: str) -> BackendEntry:
 
     meta = {**instance.meta, MARK: ",".join([*entry.path, source])}
     meta.pop(MTLS_KEY, None)  # The other registry's certificates mean nothing in this one.
-    # Remove the ``NOTES_KEY`` metadata. It contains the id and node of the source instance, which
-    # would be wrong for the synced instance.
-    meta.pop(NOTES_KEY, None)
+    meta.pop(NOTES_KEY, None)  # It has the original's id and node, which are wrong for the copy.
     copy = with_warning_weight(replace(instance, id=copy_id, meta=meta), warning_weight(instance))
 
     health = "critical" if entry.is_spare else entry.health

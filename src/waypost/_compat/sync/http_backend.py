@@ -30,12 +30,7 @@ CONNECT_S: Final = 3.0  # Short, so that the sync quickly tries the next server.
 
 
 class HttpBackend(SingleWrites):
-    """The base class of the backends for registries with an HTTP API.
-
-    From ``Backend``, it inherits the view of the registry (``services``), whether that view is up
-    to date (``is_current``), the number of failed connections (``attempts``), and the name of the
-    registry from which the sync copies instances to this one (``copies_from``).
-    """
+    """The base class of the backends for registries with an HTTP API."""
 
     root = ""  # The base path of the API, if the URL has no path.
     _http: httpx2.AsyncClient

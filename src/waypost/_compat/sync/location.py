@@ -139,10 +139,7 @@ class Location(msgspec.Struct, frozen=True):
         return context
 
     def layout(self, *layouts: str) -> str:
-        """Return the ``layout`` option, which must be one of ``layouts``.
-
-        If the option is not set, return the first item of ``layouts``.
-        """
+        """Return the ``layout`` option, which is one of ``layouts`` and defaults to the first."""
         layout = self.options.get("layout", layouts[0])
         if layout not in layouts:
             raise Invalid(f"Unknown layout: {none_of(layout, layouts)}", field="layout")

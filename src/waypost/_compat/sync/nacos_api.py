@@ -104,15 +104,13 @@ class NacosApi:
 
     async def hosts(self, name: NacosName) -> list[Host]:
         """Fetch the instances of a service. Nacos omits the disabled ones."""
+        query = _service_params(name)
         if self._base_path == _V1:
-            response = await self._request(
-                "GET", f"{_V1}/instance/list", params=_service_params(name)
-            )
+            response = await self._request("GET", f"{_V1}/instance/list", params=query)
             return msgspec.json.decode(response.content, type=_HostsV1).hosts
 
         # Without a list of clusters, Nacos 3.0 to 3.2 returns only the default cluster
         # (alibaba/nacos#14778). The statuses 400 and 404 mean that the service does not exist.
-        query = _service_params(name)
         response = await self._request("GET", f"{_V3}/service", params=query, accept=(400, 404))
         clusters = None
         if response.is_success:
@@ -178,8 +176,7 @@ class NacosApi:
         query = scope | {"search": "accurate", "dataId": "", "pageSize": NAMES_PER_PAGE}
         for page_number in itertools.count(1):
             response = await self._request("GET", path, params=query | {"pageNo": page_number})
-            body = response.content
-            page = _decode(body, _Configs, base_path)
+            page = _decode(response.content, _Configs, base_path)
             for config in page.page_items:
                 content = config.content
                 if content is None:  # The v3 API lists configurations without their content.

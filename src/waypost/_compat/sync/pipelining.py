@@ -23,18 +23,13 @@ from waypost._base.net.http.h1_parsers import ResponseReader
 from waypost._compat.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 
-AHEAD_MAX: Final = 100
-"""The maximum number of requests per connection.
+AHEAD_MAX: Final = 100  # Requests per connection. Some proxies close a connection after 100.
+_READ_BYTES: Final = 1 << 20  # A large buffer lets one read return many responses.
 
-Some proxies close a connection after 100 requests.
-"""
-_READ_BYTES: Final = 1 << 20
-"""The size of the read buffer. A large buffer lets one read return many responses."""
+# After a read of fewer bytes, the client pauses so that more responses accumulate. The pause is
+# much shorter than the poll interval.
 _FEW_BYTES: Final = 16_384
-"""The read size below which the client pauses, so that more responses can accumulate."""
 _GATHER_S: Final = 0.02
-"""How long the client pauses after a small read. The pause is much shorter than the poll interval.
-"""
 
 
 class PipelinedResponse(msgspec.Struct):

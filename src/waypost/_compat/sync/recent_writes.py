@@ -41,15 +41,9 @@ class _Write(msgspec.Struct, frozen=True, gc=False):
     # For an update that is often lost, the outdated copy that the target keeps showing.
     stuck_copy: BackendEntry | None = None
 
-    @property
-    def is_removal(self) -> bool:
-        return not self.step.is_put
-
     def has_taken_effect(self, present: BackendEntry | None) -> bool:
         """Return True if the target's ``present`` copy, or its absence, is the intended result."""
-        if self.is_removal:
-            return present is None
-        return present == self.step.entry
+        return present == self.step.entry if self.step.is_put else present is None
 
     def may_be_repeated(self, present: BackendEntry | None, now_s: float) -> bool:
         """Return True if the delay has ended, or if the stuck copy has changed."""
@@ -129,10 +123,10 @@ class RecentWrites:
         for key, write in self._writes.items():
             if write.refusal:
                 continue
-            if write.is_removal:
-                del copies[key]
-            else:
+            if write.step.is_put:
                 copies[key] = write.step.entry
+            else:
+                del copies[key]
 
     def unless_rejected(self, step: SyncStep, copies: Entries) -> SyncStep:
         """Return the step, or a substitute if the target has recently rejected the same write."""
@@ -140,7 +134,7 @@ class RecentWrites:
         if write is None or not write.refusal:
             return step
 
-        if write.is_removal:
+        if not write.step.is_put:
             return SyncStep("skip", step.entry, write.refusal)
 
         repeats_rejected_write = step.is_put and step.entry == write.step.entry

@@ -69,13 +69,8 @@ class Spellings:
     ) -> str:
         """Choose and remember the spelling of a service. Return "" if no spelling is known.
 
-        The instances that are registered directly in the target decide. If there are none, the
-        remembered spelling stays, and without one, the existing copies decide.
-
-        Args:
-            name: The service.
-            copies: The service's entries in the target that this sync has written.
-            others: The service's remaining entries in the target.
+        The instances that are registered directly in the target decide, which are among ``others``.
+        If there are none, the remembered spelling stays. Without one, the ``copies`` decide.
         """
         if name in self._former:
             self._current[name] = self._former.pop(name)
@@ -98,8 +93,7 @@ class Spellings:
         if name in self._current:
             self._former[name] = self._current.pop(name)
             if len(self._former) > FORMER_SPELLINGS_MAX:
-                oldest = next(iter(self._former))
-                del self._former[oldest]
+                del self._former[next(iter(self._former))]
 
 
 class BackendView(Protocol):
@@ -311,7 +305,9 @@ class Reconciler:
         then does it compare them, because the decision to remove an instance depends on how many
         instances have disappeared in total.
         """
-        names = self._take_due_services(changed, now_s)
+        names = set(changed) | self._outdated
+        names.update(name for name in self._waiting if self._is_due(name, now_s))
+        self._outdated = set()
         for name in names:
             self._read(name, now_s)
             yield None  # There is no result yet, but the caller may pause.
@@ -354,14 +350,6 @@ class Reconciler:
         for service in self._services.values():
             service.writes.clear()
             service.migration.discard_baselines()
-
-    def _take_due_services(self, changed: Iterable[ServiceName], now_s: float) -> set[ServiceName]:
-        """Return the services that must be compared now, and empty ``_outdated``."""
-        names = set(changed)
-        names.update(name for name in self._waiting if self._is_due(name, now_s))
-        names = names | self._outdated
-        self._outdated = set()
-        return names
 
     def _is_due(self, name: ServiceName, now_s: float) -> bool:
         service = self._services[name]

@@ -128,7 +128,7 @@ decode_row = msgspec.json.Decoder(Row).decode
 def entry_of(row: Row) -> BackendEntry:
     service = row.service
     node = row.node
-    meta = dict(row.service.meta or {})
+    meta = dict(service.meta or {})
     is_copy = node.node == NODE and MARK in meta
 
     if is_copy:
@@ -210,11 +210,6 @@ def check_of(copy: BackendEntry) -> Check:
     return Check(id=_id_of(copy), status=status, notes=copy.health)
 
 
-def row_of(copy: BackendEntry) -> Row:
-    """Return the row that Consul would report after a copy is written."""
-    return Row(Node(NODE), service_of(copy), (check_of(copy),))
-
-
 class _Response(NamedTuple):
     consul_index: str
     body: bytes
@@ -238,9 +233,7 @@ class ConsulBackend(HttpBackend):
     async def watch(self) -> None:
         if token := self.location.token():
             self.headers["X-Consul-Token"] = token
-        # Disable compression, because compressing a response takes Consul longer than sending it
-        # uncompressed.
-        self.headers["Accept-Encoding"] = "identity"
+        self.headers["Accept-Encoding"] = "identity"  # Consul compresses more slowly than it sends.
 
         await self._require_read_access()
         self._known = {}
@@ -258,14 +251,10 @@ class ConsulBackend(HttpBackend):
                 await has_changed.wait()
 
     async def _require_read_access(self) -> None:
-        """Raise ``Unauthenticated`` if Consul's ACLs do not allow reading the catalog.
-
-        This explicit check is needed because Consul returns an empty catalog instead of an error
-        when access is denied.
-        """
+        """Raise ``Unauthenticated`` if Consul's ACLs do not allow reading the catalog."""
+        # Consul returns an empty catalog instead of an error then. Its own servers are otherwise
+        # always among the nodes.
         nodes = await self._get("catalog/nodes", {})
-        # Consul's own servers are always in the catalog, so an empty list means that access was
-        # denied.
         if not _decode_rows(nodes.body):
             raise Unauthenticated(
                 "Consul lists no nodes, so no instances are visible. Provide a token file with "
@@ -385,7 +374,7 @@ class ConsulBackend(HttpBackend):
             raise Invalid("Consul reserves the service name 'consul' for its own servers.")
         if _NOT_IN_PATH.search(copy.instance.service):
             raise Invalid(_ODD_NAME)
-        return entry_of(row_of(copy))
+        return entry_of(Row(Node(NODE), service_of(copy), (check_of(copy),)))
 
     def expected_refusal(self, copy: BackendEntry, /) -> str:
         meta = service_of(copy).meta or {}

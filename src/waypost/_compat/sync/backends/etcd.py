@@ -173,11 +173,7 @@ LAYOUTS: Final = {
 
 
 class EtcdBackend(SingleWrites):
-    """Watches the keys under a prefix, and writes one key for each copy.
-
-    The base class keeps the sync's view of the registry. ``show_all`` replaces all entries in that
-    view, and ``show(old, new)`` replaces some of them.
-    """
+    """Watches the keys under a prefix, and writes one key for each copy."""
 
     def __init__(self, location: Location) -> None:
         super().__init__(location)
@@ -220,12 +216,8 @@ class EtcdBackend(SingleWrites):
         # The prefix ends with "/", and "0" is the next ASCII character, so this range covers
         # exactly the keys with the prefix. Without a prefix, the special range ("\0", "\0") covers
         # all keys.
-        if prefix:
-            start = prefix
-            end = prefix[:-1] + b"0"
-        else:
-            start = b"\0"
-            end = b"\0"
+        start = prefix or b"\0"
+        end = prefix[:-1] + b"0" if prefix else b"\0"
 
         known: dict[bytes, list[BackendEntry]] = {}
         page_start = start
@@ -264,7 +256,6 @@ class EtcdBackend(SingleWrites):
         return BackendEntry(key, self._decode(service, last_segment, value), spelling=service)
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """Return the entry that the watch would report after a write, or None to omit the copy."""
         return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
 
     async def put(self, copy: BackendEntry) -> None:

@@ -134,12 +134,7 @@ def with_valid_names(ports: dict[str, int]) -> dict[str, int]:
 
 
 class KubernetesBackend(SingleWrites):
-    """Watches the EndpointSlices of a namespace, and writes one slice for each copy.
-
-    The base class keeps the sync's view of the instances, which ``show_all`` replaces and ``show``
-    updates. Its ``reading`` block catches a parse error and records it in ``unreadable``, and its
-    ``attempts`` counts the failed connections.
-    """
+    """Watches the EndpointSlices of a namespace, and writes one slice for each copy."""
 
     def __init__(self, location: Location) -> None:
         super().__init__(replace(location, path=location.path or "/default"))
@@ -290,9 +285,9 @@ class KubernetesBackend(SingleWrites):
     def _ports_for(self, instance: Instance) -> dict[str, int]:
         """Return the ports to write for an instance, by their name in Kubernetes.
 
-        Kubernetes has no *main port*, which is the one that consumers call. The sync gives it the
-        name in the URL's ``port`` option, or no name if the option is unset or names another port.
-        It is always listed last, so that a sync with a different option can find it too.
+        The main port gets the name in the URL's ``port`` option, or no name if the option is unset
+        or names another port. It is always listed last, so that a sync with a different option can
+        find it too.
         """
         ports = with_valid_names(instance.ports)
         main_name = self._port_name
@@ -378,15 +373,16 @@ def _originals_in(
 ) -> list[BackendEntry]:
     """Return the entries for the pods of a Service.
 
-    The entries have the Service's main port, which is the one that consumers call. The URL's
-    ``port`` option, ``port_option``, can select it. A pod without that port cannot be synced.
+    The entries have the Service's main port, which the URL's ``port`` option can select. A pod
+    without that port cannot be synced.
     """
-    ipv4_slices = [candidate for candidate in slices if candidate.addressType == "IPv4"]
-    other_slices = [candidate for candidate in slices if candidate.addressType != "IPv4"]
-    ipv4_first = ipv4_slices + other_slices
+    ipv4_first = sorted(slices, key=lambda endpoint_slice: endpoint_slice.addressType != "IPv4")
+    all_ports = [
+        port for endpoint_slice in slices for port in endpoint_slice.ports or () if port.port
+    ]
 
     try:
-        port_names = main_port_names(_all_ports_of(slices), port_option)
+        port_names = main_port_names(all_ports, port_option)
     except Invalid as error:
         return _unusable_entries(service, ipv4_first, error.message, usable_pods=())
 
@@ -394,7 +390,8 @@ def _originals_in(
     address_type_by_pod: dict[str, str] = {}
     without_main_port: list[EndpointSlice] = []
     for endpoint_slice in ipv4_first:
-        port = _first_port_named(port_names, endpoint_slice)
+        ports = _ports_of(endpoint_slice)
+        port = next((ports[name] for name in port_names if name in ports), None)
         if port is None:
             without_main_port.append(endpoint_slice)
             continue
@@ -428,20 +425,6 @@ def _unusable_entries(
     return entries
 
 
-def _all_ports_of(slices: list[EndpointSlice]) -> list[EndpointPort]:
-    """Return the ports of all slices, except for those without a number."""
-    ports: list[EndpointPort] = []
-    for endpoint_slice in slices:
-        ports += [port for port in endpoint_slice.ports or () if port.port]
-    return ports
-
-
-def _first_port_named(names: list[str], endpoint_slice: EndpointSlice) -> int | None:
-    """Return the port number for the first of ``names`` that a slice has, if there is one."""
-    ports = _ports_of(endpoint_slice)
-    return next((ports[name] for name in names if name in ports), None)
-
-
 def _entry_of(
     service: str, endpoint_slice: EndpointSlice, endpoint: Endpoint, port: int | None
 ) -> BackendEntry:
@@ -456,11 +439,7 @@ def _entry_of(
 def _pod_of(endpoint: Endpoint) -> str:
     """Return a key that is equal for all addresses of a pod, or the address if it is unknown."""
     target = endpoint.targetRef
-    if target and target.uid:
-        return target.uid
-    if target and target.name:
-        return target.name
-    return endpoint.hostname or endpoint.addresses[0]
+    return (target and (target.uid or target.name)) or endpoint.hostname or endpoint.addresses[0]
 
 
 def _ports_of(endpoint_slice: EndpointSlice) -> dict[str, int]:

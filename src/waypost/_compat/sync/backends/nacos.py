@@ -95,11 +95,7 @@ class _Poll(msgspec.Struct):
 
 
 class NacosBackend(HttpBackend):
-    """Polls a Nacos namespace, and registers, renews and deregisters the copies in it.
-
-    The base class keeps the sync's view of the instances in ``services``, which ``show_all``
-    replaces. Its ``reading`` block catches a parse error and records it in ``unreadable``.
-    """
+    """Polls a Nacos namespace, and registers, renews and deregisters the copies in it."""
 
     root = "/nacos"
     lag_s = 10.0
@@ -151,7 +147,10 @@ class NacosBackend(HttpBackend):
         # pages, a service can be missing from the list, and its instances would wrongly be treated
         # as removed.
         names = set(previous_entries)
-        await self._add_listed_names(names)
+        for group in self._groups:
+            for name in await self._api.service_names(group):
+                with self.reading(name):
+                    names.add(read_name(self._namespace, group, name))
         self._claims.assign(names, keep=previous_claimants)
 
         poll = _Poll()
@@ -159,7 +158,9 @@ class NacosBackend(HttpBackend):
         self._persistent = poll.persistent
         self.show_all(sorted(poll.entries, key=_precedence))
 
-        self._forget_old_writes()
+        # Let ``_renew`` resume for the instances that were written over ``RENEW_S`` ago.
+        recent_s = time.monotonic() - RENEW_S
+        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
 
     async def _read_service(
         self, poll: _Poll, previous_entries: dict[NacosName, list[BackendEntry]], name: NacosName
@@ -190,13 +191,6 @@ class NacosBackend(HttpBackend):
                     known.setdefault(name, []).append(entry)
                     claimants[service] = name
         return known, claimants
-
-    async def _add_listed_names(self, names: set[NacosName]) -> None:
-        """Fetch the service names of every group that the sync covers."""
-        for group in self._groups:
-            for name in await self._api.service_names(group):
-                with self.reading(name):
-                    names.add(read_name(self._namespace, group, name))
 
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         """Return the Nacos name and host of a copy. Raise ``Invalid`` if the sync excludes it."""
@@ -242,7 +236,6 @@ class NacosBackend(HttpBackend):
         return await self._api.dubbo_mapping()
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """Return the entry that a poll would find after a write, or None to omit the copy."""
         # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
         # disabled instances from the sync, and may still return unhealthy instances to consumers.
         # Do not write unhealthy Dubbo instances either, because Dubbo clients ignore the health
@@ -264,11 +257,6 @@ class NacosBackend(HttpBackend):
         async with self._writing:
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
-
-    def _forget_old_writes(self) -> None:
-        """Let ``_renew`` resume for the instances that were written over ``RENEW_S`` ago."""
-        recent_s = time.monotonic() - RENEW_S
-        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
 
     async def put(self, copy: BackendEntry) -> None:
         name, host = self._translate(copy)
@@ -327,13 +315,7 @@ def _host_of_copy(name: NacosName, copy: BackendEntry) -> Host:
     )
 
     record = Record(
-        instance=instance,
-        health=copy.health,
-        since_ms=0,
-        why="",
-        suspect=False,
-        session="",
-        revision=0,
+        instance, copy.health, since_ms=0, why="", suspect=False, session="", revision=0
     )
     host = host_of(name, record)
     # Nacos identifies an instance by its address, so omit the id if there is no room for it.

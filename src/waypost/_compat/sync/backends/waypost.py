@@ -172,12 +172,7 @@ def _entries_of(records: list[Record], rule: RoutingRule | None) -> list[Backend
 
 
 class WaypostBackend(Backend):
-    """Watches a Waypost registry through one of its nodes, and writes copies to it.
-
-    The events of the watch update ``WatchedRecords``, which converts the records to entries. The
-    base class keeps these entries in ``services``. Its ``show_all`` replaces all of them, and its
-    ``show`` replaces some.
-    """
+    """Watches a Waypost registry through one of its nodes, and writes copies to it."""
 
     def __init__(self, location: Location) -> None:
         addresses = tuple(map(str, _connection_string(location).addresses))
@@ -243,11 +238,7 @@ class WaypostBackend(Backend):
             watch.cancel()
 
     async def _confirm_freshness(self) -> None:
-        """Raise an error if the connected node has no quorum.
-
-        The node's data may then be stale, and syncing from it could revert newer changes in the
-        target registry.
-        """
+        """Raise if the node has no quorum, as its stale data could revert the target's changes."""
         # A linearizable read fails without a quorum, and its result is ignored. It asks for
         # starting instances, because a query for usable ones can also fail while a remote site is
         # disconnected.
@@ -277,20 +268,16 @@ class WaypostBackend(Backend):
             part = wire.decode_snapshot(body)
             self._snapshot += part.records
             if not part.more:
-                self._show_snapshot()
+                entries = self._records.replace_all(self._snapshot, self._next_rules)
+                self._snapshot = []
+                self._next_rules = {}
+                self.show_all(entries)
         elif kind == wire.CHANGES:
             self._show_changes(wire.decode_changes(body).changes)
         elif kind == wire.BOOKMARK:
             self._show_changes(changes=())  # Only rules may have changed.
         elif kind == wire.CONFIRM:
             self._connection.send_frame(wire.SEEN, watch_id, body)
-
-    def _show_snapshot(self) -> None:
-        """Replace all entries with those of the snapshot that has just been completed."""
-        entries = self._records.replace_all(self._snapshot, self._next_rules)
-        self._snapshot = []
-        self._next_rules = {}
-        self.show_all(entries)
 
     def _show_changes(self, changes: Iterable[Change]) -> None:
         """Update the entries that the changes or the rules in ``_next_rules`` affect."""
@@ -303,7 +290,6 @@ class WaypostBackend(Backend):
             self.show(old, update.entries)
 
     def stored(self, copy: BackendEntry) -> BackendEntry:
-        """Return the entry that a write of ``copy`` produces, which is the unchanged copy."""
         validate_instance(copy.instance)
         return copy
 
@@ -317,7 +303,6 @@ class WaypostBackend(Backend):
         return {key.removeprefix(prefix): text for key, text in texts.items()}
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
-        """Write the steps in one batch. Return each step's reason for rejection, or "" if none."""
         if not steps:
             return []
 

@@ -195,7 +195,7 @@ class ZookeeperBackend(SingleWrites):
 
     async def follow(self) -> None:
         location = self.location
-        token = self.location.token()
+        token = location.token()
         client = kazoo.KazooClient(
             ",".join(location.addresses),
             auth_data=[("digest", token)] if token else None,
