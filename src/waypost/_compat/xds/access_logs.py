@@ -229,11 +229,7 @@ class AccessLogs(ReportReader):
         return super().size + self._abandoned.size
 
     def read(self, data: bytes) -> Iterator[int]:
-        """Count the entries of a ``StreamAccessLogsMessage``.
-
-        The work is divided into steps, after each of which the caller may pause or stop. Each step
-        yields its cost, where 1 is the time that reading one entry takes.
-        """
+        """Count the entries of a ``StreamAccessLogsMessage``."""
         message = parse("envoy.service.accesslog.v3.StreamAccessLogsMessage", data)
         self._identify(message.identifier)
 
@@ -338,8 +334,7 @@ class AccessLogs(ReportReader):
         if not instance_id:
             return  # No known instance has the attempt's address.
 
-        has_response = response.response_code.value != 0
-        if has_response:
+        if response.response_code.value:
             self._count_open_stream(target, common, response)
         else:
             self._count_overdue(target, hash(common.start_time))
@@ -369,8 +364,7 @@ class AccessLogs(ReportReader):
             self.tally.attempts[*target, "", OVERDUE] += 1
             self._overdue[attempt] = None
             if len(self._overdue) > OVERDUE_MAX:
-                oldest = next(iter(self._overdue))
-                del self._overdue[oldest]
+                del self._overdue[next(iter(self._overdue))]
 
     def _count_call_without_target(self, common: Any) -> None:
         """Count a call that has found no instance. Envoy logs only its route, not its cluster."""

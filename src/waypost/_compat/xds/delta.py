@@ -9,13 +9,7 @@ the versions that it has and receives the differences.
 - Resubscribing, by name or by wildcard, resends the resource, because the client may have discarded
   it.
 
-A stream has one ``Subscription`` for each resource type, with this state:
-
-- ``names`` has the resources that the client has requested by name.
-- ``sent`` has the version of each resource that the client is known to have.
-- ``dirty`` has the names to compare with ``sent`` for the next response. ``refresh`` and
-  ``withholds`` remove the name that they have handled.
-- ``must_respond`` is true if the client expects a response, even an empty one.
+In a ``Subscription``, ``sent`` has the version of each resource that the client is known to have.
 
 See "Incremental xDS" in the xDS protocol specification.
 """
@@ -63,8 +57,7 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
     def receive(self, request: DeltaRequest) -> Nack | None:
         """Process a request. If the client rejected the last response, return a ``Nack``."""
         if request.kind not in IN_ORDER:
-            # Ignore the request, because xDS has no way to report an unsupported resource type.
-            return None
+            return None  # xDS has no way to report an unsupported resource type.
 
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
@@ -158,9 +151,6 @@ class DeltaStream(XdsStream[_DeltaSubscription]):
                 gone.append(name)
 
         owes_empty_response = subscription.must_respond and not subscription.dirty
-        if not (changed or gone or owes_empty_response):
-            return None
-
-        subscription.must_respond = False
-        self._nonce += 1
-        return Response(subscription.kind, str(self._nonce), changed, gone)
+        if changed or gone or owes_empty_response:
+            return self._respond(subscription, changed, gone)
+        return None

@@ -36,11 +36,7 @@ class LoadReports(ReportReader):
         return encode("envoy.service.load_stats.v3.LoadStatsResponse", fields)
 
     def read(self, data: bytes) -> Iterator[int]:
-        """Count the calls in a ``LoadStatsRequest``.
-
-        The work is divided into steps, after each of which the caller may pause or stop. Each step
-        yields its cost, where 1 is the time that reading one entry of an access log takes.
-        """
+        """Count the calls in a ``LoadStatsRequest``."""
         message = parse("envoy.service.load_stats.v3.LoadStatsRequest", data)
         if message.node.user_agent_name == "envoy":
             raise Invalid(
@@ -83,15 +79,9 @@ class LoadReports(ReportReader):
 
         counts = {_SUCCESS: stats.total_successful_requests, UNKNOWN: stats.total_error_requests}
         for status, count in counts.items():
-            if count and is_local:
+            if not count:
+                continue
+            if is_local:
                 version = version_in(sub_zone)
-                tally.add(
-                    service,
-                    instance_id="",
-                    version=version,
-                    status=status,
-                    latency_ns=None,
-                    count=count,
-                )
-            if count:
-                tally.calls[service, "answered" if status == _SUCCESS else "failed"] += count
+                tally.add(service, "", version, status, latency_ns=None, count=count)
+            tally.calls[service, "answered" if status == _SUCCESS else "failed"] += count

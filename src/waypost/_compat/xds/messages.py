@@ -26,11 +26,7 @@ DELTA_RESPONSE: Final = "envoy.service.discovery.v3.DeltaDiscoveryResponse"
 
 
 def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
-    """Decode a discovery request, and return the request and the client's name.
-
-    The name may be empty, because clients only have to send their name in the first request of a
-    stream.
-    """
+    """Return a request, and the client's name, which may be "" after a stream's first request."""
     message = parse(SOTW_REQUEST, data)
     validate_count(len(message.resource_names))
     request = SotwRequest(
@@ -45,11 +41,7 @@ def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
 
 
 def decode_delta(data: bytes) -> tuple[DeltaRequest, str]:
-    """Decode a discovery request, and return the request and the client's name.
-
-    The name may be empty, because clients only have to send their name in the first request of a
-    stream.
-    """
+    """Return a request and the client's name, as ``decode_sotw`` does."""
     message = parse(DELTA_REQUEST, data)
     subscribe = message.resource_names_subscribe
     unsubscribe = message.resource_names_unsubscribe

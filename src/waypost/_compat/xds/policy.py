@@ -273,8 +273,9 @@ def grpc_cluster_policy(calls: CallSettings, *, has_peers: bool) -> Message:
     gRPC would fail every call if the only instance were ejected. Omitting it also ends an earlier
     ejection of that instance.
     """
-    limits = {"circuit_breakers": {"thresholds": [{"max_requests": {"value": _UNLIMITED}}]}}
-    fields: dict[str, object] = dict(limits)
+    fields: dict[str, object] = {
+        "circuit_breakers": {"thresholds": [{"max_requests": {"value": _UNLIMITED}}]}
+    }
     if grpc_hash_policy(calls):
         fields.update(_RING_HASH)
     if has_peers:

@@ -62,7 +62,7 @@ class ReportReader(ABC):
     def read(self, data: bytes) -> Iterator[int]:
         """Count the calls in a message, and yield the cost of each step in log entries.
 
-        The caller may stop after any step.
+        The caller may pause or stop after any step.
         """
 
     def take_reports(self, consumer: str, period_ms: int) -> list[TrafficReport]:

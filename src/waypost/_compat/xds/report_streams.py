@@ -29,11 +29,10 @@ from math import floor, inf
 from time import process_time, thread_time
 from typing import Final, cast
 
-import grpc.aio
-
 from waypost._base.protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_BYTES_MAX
 from waypost._compat.xds.access_logs import AccessLogs
 from waypost._compat.xds.consumer import AdmittedClient
+from waypost._compat.xds.grpc_server import Context
 from waypost._compat.xds.load_reports import LoadReports
 from waypost._compat.xds.report_reader import ReportReader
 from waypost._compat.xds.streams import STREAMS_MAX
@@ -86,7 +85,6 @@ _LEEWAY: Final = 1.3
 # The number of counters at which a stream reports early, so that one report is quick to build.
 _COUNTERS_MAX: Final = 1_000
 
-_Context = grpc.aio.ServicerContext[bytes, bytes]
 log = logging.getLogger("waypost.api.xds")
 
 
@@ -189,7 +187,7 @@ class ReportStream:
         # The interval that was requested from the client, or None if it chooses its own.
         self._requested_s: float | None = None
 
-    async def run(self, context: _Context) -> None:
+    async def run(self, context: Context) -> None:
         await context.send_initial_metadata(())
         interval_s = self._wanted_interval_s()
         if request := self._reader.request(interval_s):
@@ -252,7 +250,7 @@ class ReportStream:
         await self._count_calls(account, data)
 
         self._read_s = self._clock()
-        self._client_info.add_bytes(UNFINISHED, -size)  # Release the bytes.
+        self._client_info.add_bytes(UNFINISHED, -size)
 
     async def _pay_for_receiving(self, account: str, size: int) -> None:
         """Charge the account for receiving a message, and wait if it has used its share.

@@ -178,9 +178,7 @@ def _referred_as(kind: Kind, requested: str, namespace: str) -> str:
     """
     is_for_envoy = variant_of(requested) != GRPC
     if kind == RDS and is_for_envoy:
-        full_name = full_resource(requested, namespace)
-        short_name = short_resource(full_name, namespace)
-        return service_of(short_name)
+        return service_of(short_resource(full_resource(requested, namespace), namespace))
     return service_of(requested)
 
 
@@ -326,17 +324,12 @@ class FilteredResources:
         self._catalog = catalog
 
     def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
-        """Return the resource with this name.
-
-        If the principal may not see the service, the resource has no endpoints.
-        """
         service = service_of(full_resource(requested, namespace))
         if service and not self._catalog().shows(service):
             return encode_resource(kind, requested, _referred_as(kind, requested, namespace))
         return self._whole.find(kind, requested, namespace)
 
     def call_settings(self, service: ServiceName) -> CallSettings:
-        """Return a service's call settings, or none if the principal may not see the service."""
         is_shown = self._catalog().shows(service)
         return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
 
@@ -375,7 +368,6 @@ class ClientView:
         return [short_resource(name, self.namespace) for name in names]
 
     def find(self, kind: Kind, name: str) -> Resource | None:
-        """Return the resource with this name, or None if the name is invalid."""
         is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
         if is_grpc_cluster and not any(library in self.client for library in _EJECTING_LIBRARIES):
             calls = self._finder.call_settings(service_of(full_resource(name, self.namespace)))

@@ -61,16 +61,14 @@ _LOCALITY: Final = "envoy.config.endpoint.v3.LocalityLbEndpoints"
 # Tells the client to request a resource on the same aggregated discovery (ADS) stream.
 _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
 
-# Tells the client to use the xDS server that it is connected to.
+# Tells the client to use the xDS server that it is connected to. The field is called "self", which
+# the constructors of pure-Python protobuf reject as a keyword.
 _SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
+_SAME_SERVER.self.SetInParent()
 
 # A larger response is split, if the protocol variant allows that. The value is far below gRPC's
 # default message size limit of 4 MB.
 RESPONSE_BYTES_MAX: Final = 65_536
-
-
-# The field is called "self", which the constructors of pure-Python protobuf reject as a keyword.
-_SAME_SERVER.self.SetInParent()
 
 
 def short(kind: Kind) -> str:
@@ -115,10 +113,7 @@ def encode_resource(
 
 def _listener(name: str, service: ServiceName, _: Assignments) -> Message:
     manager = {
-        "rds": {
-            "route_config_name": name_of(service, GRPC),
-            "config_source": _BY_ADS,
-        },
+        "rds": {"route_config_name": name_of(service, GRPC), "config_source": _BY_ADS},
         "http_filters": [{"name": "router", "typed_config": pack(_ROUTER, {})}],
     }
     return {"name": name, "api_listener": {"api_listener": pack(_MANAGER, manager)}}
@@ -191,12 +186,7 @@ def assignments_of(
     if grpc_hash_policy(calls):
         for_ring = yield from _localities(_ring_localities(usable))
     localities = yield from _localities(usable)
-    return Assignments(
-        localities=localities,
-        has_peers=has_peers,
-        grpc_localities=for_grpc,
-        ring_localities=for_ring,
-    )
+    return Assignments(localities, has_peers, grpc_localities=for_grpc, ring_localities=for_ring)
 
 
 def _ring_localities(localities: list[Locality]) -> Iterator[Locality]:
@@ -225,18 +215,13 @@ def _localities(
     encoded: list[bytes] = []
     for locality in localities:
         place = {"region": locality.site, "zone": locality.zone, "sub_zone": locality.sub_zone}
-        header = {
-            "locality": place,
-            "load_balancing_weight": {"value": locality.weight},
-        }
+        header = {"locality": place, "load_balancing_weight": {"value": locality.weight}}
 
         # Concatenating encoded messages merges their fields.
         parts = [encode(_LOCALITY, header)]
         for endpoint in locality.endpoints:
-            if is_grpc and endpoint.for_grpc:
-                parts.append(_endpoint(endpoint.for_grpc))
-            else:
-                parts.append(_endpoint(endpoint))
+            listed = endpoint.for_grpc if is_grpc and endpoint.for_grpc else endpoint
+            parts.append(_endpoint(listed))
             yield
         encoded.append(b"".join(parts))
     return tuple(encoded)

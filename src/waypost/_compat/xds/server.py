@@ -157,10 +157,7 @@ class XdsServer:
         return self._host, await self._start_grpc(self._host, port, is_behind_front=False)
 
     async def start_tls(
-        self,
-        port: int,
-        certificate: ServerCertificate,
-        handshakes: HandshakeQueue,
+        self, port: int, certificate: ServerCertificate, handshakes: HandshakeQueue
     ) -> tuple[str, int]:
         inner_port = await self._start_grpc(INNER_HOST, 0, is_behind_front=True)
         context = partial(certificate.context, "h2", self._certificates.request_certificate)
@@ -360,8 +357,7 @@ class XdsServer:
 
         Their clients would otherwise miss the changes that the other nodes commit.
         """
-        has_quorum = not self._node.is_cut_off
-        if has_quorum:
+        if not self._node.is_cut_off:
             self._next_dismissal_ns = 0
             return
 

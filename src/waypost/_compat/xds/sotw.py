@@ -11,11 +11,6 @@ changed names in the meantime.
 - A listener or cluster response contains all subscribed resources, and omitted resources are
   deleted. A route or endpoint response contains only the changed resources.
 
-A ``Subscription`` holds the state for one resource type. ``dirty`` has the names that may have
-changed, ``sent`` has what the client has received, and ``must_respond`` is True if a response is
-due. ``due`` returns only the dirty names of the next step, and ``refresh`` looks one up and removes
-it from ``dirty``.
-
 See "State of the World" in the xDS protocol specification.
 """
 
@@ -65,8 +60,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
     def receive(self, request: SotwRequest) -> Nack | None:
         """Process a request. If the client rejected the last response, return a ``Nack``."""
         if request.kind not in IN_ORDER:
-            # Ignore the request, because xDS has no way to report an unsupported resource type.
-            return None
+            return None  # xDS has no way to report an unsupported resource type.
 
         subscription = self._subscriptions.get(request.kind)
         if subscription is None:
@@ -142,7 +136,7 @@ class SotwStream(XdsStream[_SotwSubscription]):
         # The client deletes the omitted resources, so wait until every name has been looked up.
         if subscription.dirty or not subscription.must_respond:
             return None
-        return self._respond(subscription, list(subscription.sent.values()))
+        return self._respond(subscription, list(subscription.sent.values()), removed=[])
 
     def _update_full_state(self, subscription: _SotwSubscription, name: str) -> None:
         """Look up one resource. If it has changed, update ``sent`` and require a response."""
@@ -177,13 +171,8 @@ class SotwStream(XdsStream[_SotwSubscription]):
 
         needs_empty_response = subscription.must_respond and not subscription.dirty
         if changed or needs_empty_response:
-            return self._respond(subscription, changed)
+            return self._respond(subscription, changed, removed=[])
         return None
-
-    def _respond(self, subscription: _SotwSubscription, resources: list[Resource]) -> Response:
-        subscription.must_respond = False
-        self._nonce += 1
-        return Response(subscription.kind, str(self._nonce), resources)
 
 
 def _is_new_version(resource: Resource, previous: Resource | None) -> bool:

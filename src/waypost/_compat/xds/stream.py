@@ -22,7 +22,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection
 from typing import Any
 
-from waypost._compat.xds.resources import CDS, EDS, IN_ORDER, RDS, Kind, Response
+from waypost._compat.xds.resources import CDS, EDS, IN_ORDER, RDS, Kind, Resource, Response
 from waypost._compat.xds.subscription import ResourceFinder, Subscription
 from waypost.model import ServiceName
 
@@ -146,6 +146,13 @@ class XdsStream[SubscriptionT: Subscription[Any]](ABC):
             retired = clusters.cluster_order.retired
             clusters.dirty.add_all(retired)
             retired.clear()
+
+    def _respond(
+        self, subscription: SubscriptionT, resources: list[Resource], removed: list[str]
+    ) -> Response:
+        subscription.must_respond = False
+        self._nonce += 1
+        return Response(subscription.kind, str(self._nonce), resources, removed)
 
     @abstractmethod
     def _compose(self, subscription: SubscriptionT) -> Response | None:

@@ -108,8 +108,6 @@ class StreamHandler:
         self._written_s = 0.0  # When the node began to send the latest response.
         # The bytes of subscriptions that currently count toward the client's limit.
         self._held_bytes = 0
-        # The name that the client has given itself, or "" until a request contains one.
-        self._client_name = ""
         self._is_first_request = True
         self._wake_writer = asyncio.Event()
 
@@ -191,14 +189,14 @@ class StreamHandler:
 
         self._client.info.add_bytes(WATCHED, stream.size - self._held_bytes)
         self._held_bytes = stream.size
-        self._client_name = self._client_name or client_name
-        self._view.client = self._client_name
-        self.consumer.update(self._client_name)
+        view = self._view
+        view.client = view.client or client_name
+        self.consumer.update(view.client)
 
         if rejection is not None:
-            self._all_streams.report_rejection(rejection, self._client_name)
+            self._all_streams.report_rejection(rejection, view.client)
         if stream.ignores(kind):
-            self._all_streams.warn_ignored(kind, self._client_name)
+            self._all_streams.warn_ignored(kind, view.client)
 
     def _select_namespace(self, namespace: str) -> None:
         """Apply the namespace that a request selects, but only if it is the stream's first.
@@ -222,10 +220,7 @@ class StreamHandler:
                 self.consumer.reauthorize()
 
             self._wake_writer.clear()
-            while True:
-                response = await self._next_response()
-                if response is None:
-                    break
+            while (response := await self._next_response()) is not None:
                 await self._send(response)
             await self._wake_writer.wait()
 
@@ -254,7 +249,7 @@ class StreamHandler:
         outdated = self._outdated_services(namespace)
         response = self.stream.take()
         # The step may have parsed newly subscribed names, which reveals their services.
-        self.consumer.update(self._client_name)
+        self.consumer.update(self._view.client)
 
         # The step has used the old state of the outdated services, so they need another one.
         must_repeat = self.stream.touch(outdated)

@@ -85,10 +85,7 @@ class XdsStreams:
     # Streams
 
     def begin(self, handler: OpenStream) -> None:
-        """Register a stream.
-
-        Raise ``Unavailable`` or ``Overloaded`` if this node cannot serve the stream.
-        """
+        """Register a stream, or raise ``Unavailable`` or ``Overloaded``."""
         self._reads.admit("watch")
         self._reads.require_providers()
         if self._reads.age_ms == AGE_UNKNOWN_MS and not self._reads.revision:
@@ -198,9 +195,7 @@ class XdsStreams:
 
     # The callbacks through which the registry's watch reports changes
 
-    @property
-    def is_slow(self) -> bool:
-        return False
+    is_slow = False
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         """Look up every resource again, because any service may have changed."""

@@ -3,11 +3,7 @@
 A name is *canonical* if it is spelled as Waypost spells Envoy's clusters, such as ``orders`` or
 ``orders:h2``, but not ``orders:8080``. A wildcard includes only canonical names.
 
-Envoy needs three rules, which ``XdsStream`` applies with the help of ``ClusterOrder``:
-
-- A new cluster must be ready before a route refers to it.
-- A cluster may only be removed after the routes have stopped referring to it.
-- After a cluster has changed, its endpoints must be sent again, even if they are the same.
+``ClusterOrder`` has the state for the order in which ``stream`` sends changes to Envoy.
 
 The *further clusters* of a service are those that Envoy needs besides the cluster with the plain
 name, such as ``orders:h2`` besides ``orders``.
@@ -75,7 +71,6 @@ class ServiceIndex:
     __slots__ = ("_changes", "_records_changes", "_service_by_name", "names_by_service")
 
     def __init__(self, *, records_changes: bool) -> None:
-        # The inner dictionary serves as an ordered set.
         self.names_by_service: dict[ServiceName, dict[str, None]] = {}
         self._service_by_name: dict[str, ServiceName] = {}
         self._records_changes = records_changes
@@ -344,10 +339,7 @@ class Subscription[Sent]:
     # Looking up the resources that may have changed
 
     def touch(self, services: Collection[ServiceName], namespace: str) -> bool:
-        """Mark the resources of the changed services as dirty.
-
-        Return True if at least one resource was newly marked.
-        """
+        """Mark the resources of the changed services as dirty. Return True if any is new."""
         # Any change may be the first copy of a remote site, so recheck the names that ``withholds``
         # has held back.
         changed = list(self._inherited)
