@@ -5,7 +5,8 @@ no sessions, watches or retries, so the operator controls which node handles a r
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Final
 
 import msgspec
@@ -86,8 +87,6 @@ async def write_application(
     """Store the record of an application. The same write can safely be repeated.
 
     Args:
-        server: The connection string of an admin.
-        record: The new record.
         after: The number of the latest deploy that the caller knew when it began.
         departures: The programs that leave a machine, and lose their tokens and instances there.
 
@@ -127,46 +126,36 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
             field="fingerprint",
         )
 
-    connection = await _reach(server)
-    try:
-        async with asyncio.timeout(CONNECT_S):
-            body = wire.encode(signing_request) if signing_request else b""
-            certificate = wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
-    except TimeoutError:
-        raise Unavailable(
-            f"The node did not respond within {CONNECT_S:g} s. Try another node."
-        ) from None
-    finally:
-        connection.abort("request completed")
-    return certificate
+    async with _connected(server) as connection:
+        try:
+            async with asyncio.timeout(CONNECT_S):
+                body = wire.encode(signing_request) if signing_request else b""
+                return wire.decode_bytes(await connection.request(wire.CERTIFICATE, body))
+        except TimeoutError:
+            raise Unavailable(
+                f"The node did not respond within {CONNECT_S:g} s. Try another node."
+            ) from None
 
 
 async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:
     """Return the status and address of the first reachable node."""
-    connection = await _reach(server)
-    try:
+    async with _connected(server) as connection:
         return wire.decode_status(await connection.request(wire.STATUS)), connection.address
-    finally:
-        connection.abort("request completed")
 
 
 async def read_members(server: str) -> tuple[str, ...]:
     """Return the addresses at which clients can reach the nodes."""
-    connection = await _reach(server)
-    connection.abort("request completed")
-    return tuple(connection.welcome.members)
+    async with _connected(server) as connection:
+        return tuple(connection.welcome.members)
 
 
 async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterator[bytes]:
     """Download a snapshot file from the first reachable node, and yield it in chunks."""
-    connection = await _reach(server)
-    try:
+    async with _connected(server) as connection:
         what: str = consistency
         while chunk := wire.decode_bytes(await connection.request(wire.BACKUP, wire.encode(what))):
             yield chunk
             what = ""  # This requests the next chunk.
-    finally:
-        connection.abort("request completed")
 
 
 async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
@@ -174,30 +163,30 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
 
     ``kind`` is the type of the request to send. An empty chunk marks the end of the log.
     """
-    connection = await _reach(server)
-    try:
+    async with _connected(server) as connection:
         while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
             yield chunk
             ago_ms = -1  # This requests the next chunk.
-    finally:
-        connection.abort("request completed")
 
 
 async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:
-    """Send a request and return the response body.
+    """Send a request and return the response body. ``see`` is a command that shows its effect."""
+    async with _connected(server) as connection:
+        try:
+            async with asyncio.timeout(CHANGE_S):
+                return await connection.request(kind, wire.encode(request))
+        except TimeoutError:
+            raise TimedOut(
+                f"The node did not respond within {CHANGE_S:g} s, but the change may still be "
+                f"applied. Run '{see}' to check."
+            ) from None
 
-    If the request times out, the error message advises the user to run the command given in ``see``
-    to check whether the change was applied.
-    """
+
+@asynccontextmanager
+async def _connected(server: str) -> AsyncGenerator[NodeConnection]:
     connection = await _reach(server)
     try:
-        async with asyncio.timeout(CHANGE_S):
-            return await connection.request(kind, wire.encode(request))
-    except TimeoutError:
-        raise TimedOut(
-            f"The node did not respond within {CHANGE_S:g} s, but the change may still be "
-            f"applied. Run '{see}' to check."
-        ) from None
+        yield connection
     finally:
         connection.abort("request completed")
 

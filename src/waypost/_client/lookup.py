@@ -239,7 +239,6 @@ class Lookup:
         return self._cached_result(self._full_name(), self._query)
 
     def _cached_entry(self, service: ServiceName) -> CachedService | None:
-        """Return the complete cached state of a service, or None if nothing is cached."""
         live_view = self._core.views.find(service)
         if live_view is not None:
             return live_view.cached()

@@ -18,15 +18,13 @@ from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
 
 async def obtain_token(server: str, identity: str, machine: str) -> str:
-    """Create a token of an identity. The holder's earlier token of it becomes invalid at once.
+    """Create a token of an identity, and return the connection string with that token.
+
+    The holder's earlier token of the identity becomes invalid at once.
 
     Args:
         server: The connection string of an admin, or of an identity with the grant ``deploy``.
-        identity: The name of the program's identity.
         machine: The holder if ``server`` belongs to an admin. Any other caller is its own holder.
-
-    Returns:
-        The connection string for the program.
 
     Raises:
         Denied: The caller may not obtain tokens of the identity.
@@ -84,8 +82,6 @@ def with_members(server: str, members: Sequence[str]) -> str:
 
 
 class DeployRights(NamedTuple):
-    """The programs that a caller may deploy."""
-
     identity: str
     # The names in the caller's grant `deploy`, or None for an admin, who may deploy all.
     programs: tuple[str, ...] | None

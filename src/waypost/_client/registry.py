@@ -12,10 +12,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
-from waypost._base.os.client_thread import (
-    client_loop_of,
-    on_client_loop,
-)
+from waypost._base.os.client_thread import client_loop_of, on_client_loop
 from waypost._base.os.crashes import crash_of
 from waypost._base.os.safe_logging import SafeLogger
 from waypost._base.protocol.calls.call_settings import PolicyName
@@ -389,8 +386,7 @@ class Registry:
         """
         validate_types(shares=shares)
         rule = validate_rule(RoutingRule(dict(shares)))
-        command = SetRouting(service, rule)
-        await self._core.write(command)
+        await self._core.write(SetRouting(service, rule))
 
     @on_client_loop
     async def remove_split(self, service: ServiceName) -> None:
@@ -405,8 +401,7 @@ class Registry:
             Rejected: A rollout is in progress.
             Unavailable: The registry did not respond in time.
         """
-        command = SetRouting(service, None)
-        await self._core.write(command)
+        await self._core.write(SetRouting(service, None))
 
     @on_client_loop
     async def splits(self, service: ServiceName = "") -> SplitList:

@@ -18,9 +18,8 @@ from waypost.model import Instance, InstanceId, Record
 class TrackedEndpoint:
     """A registered instance, together with one consumer's statistics about it.
 
-    A ``ServicePool`` creates and updates endpoints. Users see only the attributes of ``Endpoint``.
-    Times are on the pool's clock unless noted otherwise. ``__init__`` describes the attributes,
-    grouped by the modules that maintain them.
+    Users see only the attributes of ``Endpoint``. Times are on the pool's clock unless noted
+    otherwise. The attributes are grouped by the modules that maintain them.
     """
 
     __slots__ = (

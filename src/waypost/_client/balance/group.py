@@ -28,8 +28,6 @@ _WORKING_RATE: Final = 0.05  # An instance works below this error rate. One fail
 
 
 class Group:
-    """Some instances of a service, and the state of the policy that picks among them."""
-
     def __init__(self, policy: Policy, random: Rng) -> None:
         self.policy = policy
         self._random = random
@@ -66,7 +64,6 @@ class Group:
         return due_ns
 
     def are_all_ejected_at(self, now_ns: int) -> bool:
-        """Return True if every instance has an ejection that lasts beyond ``now_ns``."""
         return all(_has_ejection_at(endpoint, now_ns) for endpoint in self.endpoints)
 
     def ranking(self) -> Ranking:
@@ -149,7 +146,6 @@ class Group:
         return self.policy.pick_among(available) if available else None
 
     def _retry_candidates(self) -> Sequence[TrackedEndpoint]:
-        """Return the candidate endpoints for a retry. In a large group, return a random sample."""
         endpoints = self.preferred
         n = len(endpoints)
         if n <= SCANNED_MAX:

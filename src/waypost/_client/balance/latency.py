@@ -103,10 +103,7 @@ class Latency:
     def observe(self, endpoint: TrackedEndpoint, elapsed_ns: int, ok: bool | None) -> bool:
         """Update the estimates with a finished call. Return False if the call was ignored.
 
-        Args:
-            endpoint: The instance that was called.
-            elapsed_ns: The duration of the call.
-            ok: True for a success, False for a failure, or None if the caller abandoned the call.
+        ``ok`` is None if the caller abandoned the call.
         """
         assert elapsed_ns >= 0, "The duration of a call must not be negative."
         if ok is None:

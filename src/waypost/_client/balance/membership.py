@@ -120,12 +120,8 @@ def eligible_among(
 ) -> tuple[TrackedEndpoint, ...]:
     """Return the endpoints that may get calls.
 
-    Args:
-        known: The result of ``track``.
-        records: The records of the known endpoints.
-        expected: The result of ``expected_among``.
-        rule: The service's routing rule, which splits the calls between versions.
-        allows_panic: Whether to use critical instances anyway if more than half are critical.
+    ``known`` comes from ``track`` for the ``records``, and ``expected`` from ``expected_among``.
+    With ``allows_panic``, critical instances are used anyway if more than half are critical.
     """
     critical = [endpoint for endpoint in expected if endpoint.record.health == "critical"]
     is_panic = allows_panic and 2 * len(critical) > len(expected)

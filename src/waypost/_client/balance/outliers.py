@@ -81,40 +81,28 @@ def kind_of_sent_failure(elapsed_ns: int, timeout_ns: float) -> Failure:
 
 
 class Ejection(msgspec.Struct, gc=False, eq=False):
-    """The evidence against one instance, and its latest ejection. Times are on the pool's clock.
-
-    Attributes:
-        strikes: The evidence from consecutive failures that the instance is broken.
-        last_failure_ns: The time of the latest failure.
-        failure_rate: The moving average of the fraction of calls that fail.
-        lasting_failure_rate: The same average over a longer period.
-        calls: The number of calls that the failure rates are based on.
-        responses: The number of responses in the current latency sample.
-        log_sum: The sum of the logarithms of the response times in the current sample.
-        log_squares: The sum of the squares of those logarithms.
-        last_ns: The latest response time.
-        typical_ns: The geometric mean response time of the last complete sample.
-        spread: The standard deviation of the logarithms in the last complete sample.
-        is_slow: Whether the last complete sample was much slower than those of other instances.
-        ejected_ns: The duration of the latest ejection, or 0.
-        returns_ns: The time at which the latest ejection ends.
-        why: The reason for the latest ejection.
-    """
+    """The evidence against one instance, and its latest ejection. Times are on the pool's clock."""
 
     strikes: float = 0.0
     last_failure_ns: int = 0
-    failure_rate: float = 0.0
-    lasting_failure_rate: float = 0.0
-    calls: int = 0
+    failure_rate: float = 0.0  # The moving average of the fraction of calls that fail.
+    lasting_failure_rate: float = 0.0  # The same average over a longer period.
+    calls: int = 0  # The number of calls that the failure rates are based on.
+
+    # The current latency sample.
     responses: int = 0
-    log_sum: float = 0.0
-    log_squares: float = 0.0
-    last_ns: int = 0
-    typical_ns: float = 0.0
-    spread: float = 0.0
-    is_slow: bool = False
-    ejected_ns: int = 0
-    returns_ns: int = 0
+    log_sum: float = 0.0  # The sum of the logarithms of the response times.
+    log_squares: float = 0.0  # The sum of the squares of those logarithms.
+    last_ns: int = 0  # The latest response time.
+
+    # The last complete sample.
+    typical_ns: float = 0.0  # The geometric mean response time.
+    spread: float = 0.0  # The standard deviation of the logarithms.
+    is_slow: bool = False  # It was much slower than the samples of other instances.
+
+    # The latest ejection.
+    ejected_ns: int = 0  # Its duration, or 0 if there was none.
+    returns_ns: int = 0  # The time at which it ends.
     why: str = ""
 
     def note_latency(self, elapsed_ns: int) -> bool:
@@ -148,7 +136,6 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         self._update_rates(failed=1)
 
     def _strikes_for(self, failure: Failure, began_ns: int, served_ns: int) -> float:
-        """Return the number of strikes that a new failure adds."""
         is_first = not self.strikes
         # Some instance has served a call since the previous failure, or during the failed call.
         has_any_instance_served = served_ns >= self.last_failure_ns or served_ns >= began_ns

@@ -45,21 +45,13 @@ _BROKEN_NS: Final = 2_000_000_000
 
 
 class Overload(msgspec.Struct, gc=False, eq=False):
-    """The calls that one instance has rejected. Times are on the pool's clock.
+    """The calls that one instance has rejected. Times are on the pool's clock."""
 
-    Attributes:
-        rejections: The number of consecutive rejections.
-        began_ns: The time of the first of those rejections.
-        accepted_ns: The time of the latest call that was served.
-        rate: The moving average of the fraction of calls that are rejected.
-        until_ns: The time until which the rejections can reduce the share.
-    """
-
-    rejections: int = 0
-    began_ns: int = 0
-    accepted_ns: int = 0
-    rate: float = 0.0
-    until_ns: int = 0
+    rejections: int = 0  # In a row.
+    began_ns: int = 0  # The time of the first of those rejections.
+    accepted_ns: int = 0  # The time of the latest call that was served.
+    rate: float = 0.0  # The moving average of the fraction of calls that are rejected.
+    until_ns: int = 0  # Until then, the rejections can reduce the share.
 
     def note_rejection(self, now_ns: int) -> None:
         if not self.rejections:

@@ -47,9 +47,7 @@ class Policy(Protocol):
         """
         ...
 
-    def pick(self) -> TrackedEndpoint:
-        """Pick the instance for a new call."""
-        ...
+    def pick(self) -> TrackedEndpoint: ...
 
     def pick_among(self, endpoints: Sequence[TrackedEndpoint]) -> TrackedEndpoint:
         """Pick an endpoint for a retry from a non-empty subset of the endpoints.
@@ -76,11 +74,7 @@ class Random:
         self._endpoints: Sequence[TrackedEndpoint] = ()
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
-        """Set the endpoints to pick from.
-
-        If their shares differ, as during slow start, pick from a list in which ``lottery`` repeats
-        each endpoint in proportion to its share.
-        """
+        # The shares differ during slow start, for example.
         shares = [endpoint.share for endpoint in endpoints]
         is_even = min(shares) == max(shares)
         self._endpoints = endpoints if is_even else lottery(endpoints, shares, self._random())
@@ -128,9 +122,8 @@ class Weighted:
 
         slot_counts = dict(zip(endpoints, slots, strict=True))
         if slot_counts != self._slot_counts:
-            next_endpoint = rotation(endpoints, slots, self._random())
+            self._next = rotation(endpoints, slots, self._random())
             self._slot_counts = slot_counts
-            self._next = next_endpoint
 
     def pick(self) -> TrackedEndpoint:
         return self._next()
@@ -158,8 +151,7 @@ def cycle_from(endpoints: Sequence[TrackedEndpoint], start: int) -> Callable[[],
     # The n-th call returns ``endpoints[(start + n) % len(endpoints)]``, without any Python code.
     # Unlike ``count``, ``itertools.cycle`` is not thread-safe on a free-threaded CPython 3.14.
     indexes = map(mod, count(start), repeat(len(endpoints)))
-    rotating = map(list(endpoints).__getitem__, indexes)
-    return rotating.__next__
+    return map(list(endpoints).__getitem__, indexes).__next__
 
 
 def slots_of(weights: Sequence[float | None]) -> list[int]:
@@ -244,7 +236,6 @@ class RoundRobin:
         self._last: TrackedEndpoint | None = None
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
-        """Set the endpoints, and continue the rotation after the last pick."""
         shares = [endpoint.share for endpoint in endpoints]
         if min(shares) < max(shares):
             # Some instances get fewer calls, as during slow start. That needs a weighted schedule,

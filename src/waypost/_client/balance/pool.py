@@ -217,12 +217,7 @@ class ServicePool:
         ``replace``. The method ``find`` reflects the change at once, but attributes such as
         ``endpoints`` and ``serving`` do so only after that ``replace``.
 
-        Args:
-            record: The instance's new record.
-            is_gone: Whether the instance was removed.
-
-        Returns:
-            False if the change needs a ``replace`` now.
+        Return False if the change needs a ``replace`` now.
         """
         old = self._known.get(record.instance.id)
         involves_suspect = record.suspect or (old is not None and old.record.suspect)
@@ -294,17 +289,10 @@ class ServicePool:
     # Picks
 
     def pick(self, key: AffinityKey | None = None) -> TrackedEndpoint:
-        """Pick the instance for a new call.
+        """Pick the instance for a new call, or raise ``NoInstance`` with the reason.
 
-        Args:
-            key: The affinity key. Calls with the same key go to the same instance. A ``CallerKey``
-                stands for the whole process, which keeps its instance even if new ones arrive.
-
-        Returns:
-            The chosen endpoint.
-
-        Raises:
-            NoInstance: No instance is available. The message explains why.
+        Calls with the same ``key`` go to the same instance. A ``CallerKey`` stands for the whole
+        process, which keeps its instance even if new ones arrive.
         """
         if isinstance(key, CallerKey) and (endpoint := self.callers_instance):
             return endpoint
@@ -366,7 +354,9 @@ class ServicePool:
         *,
         avoided: frozenset[InstanceId] = frozenset(),
     ) -> TrackedEndpoint:
-        """Pick an instance for a retry. Ejected instances are used only as a last resort.
+        """Pick an untried instance for a retry, or raise ``NoInstance`` if none is available.
+
+        Ejected instances are used only as a last resort.
 
         Args:
             tried: The ids of the instances that this call has already tried. If there are none, the
@@ -374,12 +364,6 @@ class ServicePool:
             key: The affinity key. The retry goes to the key's next instance.
             avoided: The ids of instances to use only if no other instance is left. They do not
                 affect the version of a new call.
-
-        Returns:
-            An endpoint that has not been tried.
-
-        Raises:
-            NoInstance: No untried instance is available.
         """
         digest = _digest(key)
         now_ns = self._clock()
@@ -489,7 +473,8 @@ class ServicePool:
         # Step 5: change the instances' shares if necessary.
         is_overloaded = endpoint.overload.until_ns > now_ns
         if is_overloaded:
-            self._plan_early_update()
+            earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
+            self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
         if why_eject and endpoint.ejection.returns_ns <= now_ns:  # It is not ejected yet.
             self._eject(endpoint, why_eject, now_ns)
         elif endpoint.seems_down and self._detector.needs_ejected_peers(endpoint, now_ns):
@@ -518,11 +503,6 @@ class ServicePool:
             consecutive_failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
             calls_to_avoid = consecutive_failures * _CALLS_TO_AVOID_PER_FAILURE
             endpoint.calls_left_to_avoid = min(calls_to_avoid, _CALLS_TO_AVOID_MAX)
-
-    def _plan_early_update(self) -> None:
-        """Make the shares due as soon as ``_UPDATE_PAUSE_NS`` allows."""
-        earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
-        self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
 
     def _eject(self, endpoint: TrackedEndpoint, why: str, now_ns: int) -> None:
         returns_ns = endpoint.ejection.eject(why, now_ns, self._random())
@@ -569,7 +549,6 @@ class ServicePool:
         listed = [
             endpoint for endpoint in known if endpoint in in_use or not is_pickable(endpoint.record)
         ]
-        compared = _compared_with(chosen, routing)
 
         versions = routing.versions
         version_share = None
@@ -579,7 +558,7 @@ class ServicePool:
         return Choice(
             policy=name_of(self.policy),
             chosen=None if chosen is None else describe(chosen),
-            compared=tuple(map(describe, compared)),
+            compared=tuple(map(describe, _compared_with(chosen, routing))),
             candidates=tuple(map(describe, listed)),
             usual_ms=self._latency.usual_ns / 1e6,
             version_share=version_share,

@@ -50,7 +50,6 @@ def why_none(service: ServiceName, records: Sequence[Record], excluded: int = 0)
 
 
 def why_unfit(record: Record) -> str:
-    """Return the reason why an instance cannot be picked."""
     health = "suspect" if record.suspect else record.health
     state = "weight 0" if record.instance.weight == 0 else health
     return f"{state}: {record.why}" if record.why else state

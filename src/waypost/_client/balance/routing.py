@@ -311,11 +311,7 @@ class Routing:
     ) -> None:
         """Set the instances and the rule, which take effect with the next ``publish``.
 
-        Args:
-            eligible: The instances that may get calls.
-            expected: The instances that are meant to get calls, including the unhealthy ones.
-            rule: The service's routing rule.
-            can_report: Whether the rule's rollout learns the outcomes of this pool's calls.
+        ``can_report`` states whether the rule's rollout learns the outcomes of this pool's calls.
         """
         self.rollout.set_rule(rule, can_report=can_report)
         self._rule = rule

@@ -98,10 +98,8 @@ class Handshakes:
 def needed_size(usual_ns: float, interval_ns: float, handshakes: Handshakes) -> float:
     """Return the number of members that a set should have, or infinity for all instances.
 
-    Args:
-        usual_ns: The average duration of a call.
-        interval_ns: The average time from one call to the next.
-        handshakes: The estimate of whether new connections are expensive.
+    ``usual_ns`` is the average duration of a call, and ``interval_ns`` the average time from one
+    call to the next.
     """
     calls_in_flight = usual_ns / interval_ns  # Little's law gives the average.
     size = _SIZE_PER_CALL * calls_in_flight
@@ -129,8 +127,6 @@ def blend(average: float, value: float) -> float:
 
 
 class Selection(NamedTuple):
-    """The current members of a working set."""
-
     weights: dict[TrackedEndpoint, float]  # The relative amount of calls for each member.
     # For each member, the instances outside the set that may take a call while it is busy. A call
     # to a busy member needs a new connection anyway.

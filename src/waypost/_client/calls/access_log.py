@@ -1,8 +1,8 @@
 """The access log, which has one line for each call, and for each connection to an inbound proxy.
 
 A call can end in a finalizer, and must never wait for the log's reader. It therefore only queues
-its entry, and a thread writes it. If the queue is full, the entry is dropped,
-and a warning gives the number of dropped lines.
+its entry, and a thread writes it. If the queue is full, the entry is dropped, and a warning gives
+the number of dropped lines.
 """
 
 import atexit
@@ -97,27 +97,15 @@ class LoggedConnection(msgspec.Struct, gc=False):
 def log_connection(
     service: str, identity: str, address: str, verdict: str, result: ConnectionResult
 ) -> None:
-    line = LoggedConnection(
-        time=_time_text(time()),
-        service=service,
-        identity=identity,
-        address=address,
-        verdict=verdict,
-        result=result,
-    )
+    line = LoggedConnection(_time_text(time()), service, identity, address, verdict, result)
     _writer.start()
     _writer.put(partial(_emit, logging.INFO, line))
 
 
 class AccessEntry:
-    """Collects the line of one call, until both the call and its response body have ended.
+    """Collects the line of one call, until both the call and its response body have ended."""
 
-    Attributes:
-        success: The outcome of the current attempt if nothing goes wrong, such as "200".
-        own_status: The status of a response that the proxy has made for a failed call, or "".
-    """
-
-    own_status = ""
+    own_status = ""  # The status of a response that the proxy has made for a failed call, if any.
 
     def __init__(self, service: str, method: str, target: str) -> None:
         _writer.start()
@@ -131,8 +119,7 @@ class AccessEntry:
         self._holders = 1
         # If set, the status ignores attempts that failed to connect.
         self._prefers_response = False
-
-        self.success = "OK"
+        self.success = "OK"  # The current attempt's outcome if nothing goes wrong, such as "200".
 
     def begin(self, instance: Instance) -> None:
         self._attempts.append(LoggedAttempt(instance.id, instance.version))

@@ -143,10 +143,7 @@ def _validate_number(field: str, number: object) -> None:
 
 
 def _checked_key(policy: PolicyName | PolicyFunction | None, key: object) -> object:
-    """Validate the ``key`` argument and return it.
-
-    A bare name such as "x-user" becomes "header:x-user".
-    """
+    """Validate the ``key`` argument and return it. A bare "x-user" becomes "header:x-user"."""
     if key is not None:
         validate_keyed(policy)
     if isinstance(key, str):

@@ -61,7 +61,6 @@ FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 # The connect timeout if there are other instances. TCP retransmits a lost SYN within this time.
 CONNECT_S: Final = 2.0
 _CONNECT_S_MIN: Final = 0.5  # For a short call. It allows a TLS handshake between regions.
-_ENDED_BY_CALLER: Final = Return(ENDED_BY_CALLER)
 
 
 class BalancedCall[R](CallAdapter[R]):
@@ -391,7 +390,6 @@ class BalancedCall[R](CallAdapter[R]):
             self._recorder.forget_attempt()
 
     def _note_served(self, started: StartedCall) -> None:
-        """Record in the route and its retry budget that an instance has served an attempt."""
         # The service works again, so later calls may wait for an instance if it loses its last one.
         self.route.first_wait_at_s = inf
         try:
@@ -477,8 +475,7 @@ class BalancedCall[R](CallAdapter[R]):
 
         step = self.next_step()
         is_open = self.has_open_body(response)
-        has_given_up = isinstance(step, Return)
-        if has_given_up:  # No retry follows, so the caller gets this response.
+        if isinstance(step, Return):  # No retry follows, so the caller gets this response.
             if is_open:
                 self._count_reading_as_in_flight(started, response)
             return None
@@ -504,7 +501,7 @@ class BalancedCall[R](CallAdapter[R]):
         if not isinstance(error, Exception):  # The caller was canceled or interrupted.
             self.abandon(started)
             self.kept_result = error
-            return _ENDED_BY_CALLER
+            return Return(ENDED_BY_CALLER)
 
         if has_mutual_tls(started.instance) and is_refused_certificate(error):
             return self._after_refused_certificate(started, error)
@@ -525,7 +522,7 @@ class BalancedCall[R](CallAdapter[R]):
 
         self.counts_as_failed = False
         self.kept_result = error
-        return _ENDED_BY_CALLER
+        return Return(ENDED_BY_CALLER)
 
     def _after_refused_certificate(self, started: StartedCall, error: Exception) -> Step:
         error.add_note(f"A certificate for mutual TLS was refused. {CHECK_CLOCKS}")

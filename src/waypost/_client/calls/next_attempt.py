@@ -7,7 +7,6 @@ another port. An *avoided* instance gets a retry only if no other untried instan
 """
 
 from time import monotonic
-from typing import Final
 
 from waypost._client.balance.affinity import AffinityKey
 from waypost._client.balance.budget import RetryVerdict
@@ -30,7 +29,6 @@ from waypost.errors import NoInstance
 from waypost.model import InstanceId
 
 Step = TrackedEndpoint | Wait | Return
-_NO_IDS: Final = frozenset[InstanceId]()
 
 
 class NextAttempt:
@@ -186,4 +184,4 @@ def _suspects_to_avoid(untried: list[TrackedEndpoint]) -> frozenset[InstanceId]:
     """Return the untried instances that have lost the registry, unless there are no others."""
     suspects = frozenset(endpoint.id for endpoint in untried if endpoint.record.suspect)
     has_healthy_untried = len(suspects) < len(untried)
-    return suspects if has_healthy_untried else _NO_IDS
+    return suspects if has_healthy_untried else frozenset()

@@ -101,14 +101,11 @@ class OpenBody:
         """Take over an attempt whose response headers have just arrived.
 
         Args:
-            route: The route of the call, which queues the outcome for the pool.
-            started: The attempt.
             outcome: The outcome if the body ends normally. Pass None if the call has already
                 recorded the attempt as failed, and this object only keeps it in flight.
             status: The status for the traffic report if the body ends normally. "" is a success.
             report: The attempt's report, which gets the error if the body breaks.
             request: The request's method and target, for the traffic report.
-            entry: The call's entry in the access log, which is written after the body has ended.
         """
         started.service.traffic.note_response(started)
         self._route = route

@@ -103,16 +103,11 @@ def publish(report: CallReport) -> None:
 
 
 class CallRecorder:
-    """Passes the events of one call to its report and its access log entry.
-
-    Attributes:
-        report: The report for observers and the debug log, or None if nobody would receive it.
-        entry: The entry for the access log, or None if that log is off.
-    """
+    """Passes the events of one call to its report and its access log entry."""
 
     def __init__(self, report: CallReport | None, entry: AccessEntry | None) -> None:
-        self.report = report
-        self.entry = entry
+        self.report = report  # None if nobody would receive it.
+        self.entry = entry  # None if the access log is off.
 
     def note_failed_pick(self, service: LiveService, error_name: str) -> None:
         if self.report is not None:

@@ -35,10 +35,7 @@ from waypost._base.os.client_thread import ForkSafeClient, client_loop_of
 from waypost._base.os.concealed import conceal
 from waypost._base.os.forks import after_fork
 from waypost._base.os.threads import OsLock
-from waypost._base.protocol.calls.call_settings import (
-    CallSettings,
-    PolicyName,
-)
+from waypost._base.protocol.calls.call_settings import CallSettings, PolicyName
 from waypost._base.protocol.calls.service_hosts import DOMAINS, Candidate, parse_service_host
 from waypost._client.calls import any_loop
 from waypost._client.calls.route import LOOKUP_LASTS_S, Route, resolves_in_dns
@@ -155,12 +152,11 @@ class CallRouter:
 
     def with_default_policy(self, policy: PolicyName) -> CallRouter:
         """Return a router that uses this policy unless the service or the balancer sets one."""
-        pool_options = self._pool_options | {"default_policy": policy}
         return CallRouter(
             self._registry,
             overrides=self._overrides,
             services=self._services,
-            pool_options=pool_options,
+            pool_options=self._pool_options | {"default_policy": policy},
         )
 
     def settings_for(self, service: LiveService) -> EffectiveSettings:

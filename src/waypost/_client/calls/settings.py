@@ -20,12 +20,7 @@ _DEFAULTS: Final = CallSettings(
 
 
 class EffectiveSettings:
-    """The settings in effect for the calls of one balancer to one service.
-
-    Attributes:
-        values: The value of each setting, under the name and in the unit of ``Balancer``.
-        sources: The origin of each value, which is "balancer", "service" or "default".
-    """
+    """The settings in effect for the calls of one balancer to one service."""
 
     def __init__(self, arguments: Mapping[str, Any], declared: CallSettings) -> None:
         of_service = {
@@ -39,8 +34,8 @@ class EffectiveSettings:
             of_service.pop("key", None)
 
         values = _as_arguments(_DEFAULTS) | of_service | dict(arguments)
-        self.values = values
-        self.sources = dict.fromkeys(values, "default")
+        self.values = values  # Under the names and in the units of `Balancer`.
+        self.sources = dict.fromkeys(values, "default")  # The origin of each value.
         self.sources |= dict.fromkeys(of_service, "service")
         self.sources |= dict.fromkeys(arguments, "balancer")
 

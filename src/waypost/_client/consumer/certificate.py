@@ -110,9 +110,9 @@ class Certificate(msgspec.Struct, frozen=True, eq=False, dict=True):
         """Return a shared context for some ALPN protocols, which the caller must not change."""
         key = (protocols, is_server)
         if key not in self._contexts:
-            chain = self.signed.chain
-            roots = self.signed.roots
-            self._contexts[key] = mutual_context(self.key, chain, roots, protocols, is_server)
+            self._contexts[key] = mutual_context(
+                self.key, self.signed.chain, self.signed.roots, protocols, is_server
+            )
         return self._contexts[key]
 
     @cached_property
@@ -121,15 +121,7 @@ class Certificate(msgspec.Struct, frozen=True, eq=False, dict=True):
 
 
 class CertificateKeeper:
-    """Keeps one certificate valid. It runs on the client loop.
-
-    Attributes:
-        current: The certificate, or None if the client has none that is valid.
-        error: The error of the latest request, or None if it has succeeded.
-        is_settled: An event that is set once there is a certificate or an error.
-        on_change: Callbacks that run after the certificate or the error's message has changed.
-        spares: The unused TLS connections that calls have opened with these certificates.
-    """
+    """Keeps one certificate valid. It runs on the client loop."""
 
     def __init__(
         self,
@@ -145,13 +137,14 @@ class CertificateKeeper:
         self._cache = cache
         self._timeout_s = timeout_s
         self._service = service
-        self.current = self._read()
+        self.current = self._read()  # None if the client has no valid certificate.
         self._warning = ""  # The latest one, which is not logged again until a request succeeds.
-        self.error: WaypostError | None = None
-        self.is_settled = asyncio.Event()
+        self.error: WaypostError | None = None  # Of the latest request.
+        self.is_settled = asyncio.Event()  # Set once there is a certificate or an error.
         self._wake = asyncio.Event()
+        # They run after the certificate or the error's message has changed.
         self.on_change: list[Callable[[], None]] = []
-        self.spares = Spares()
+        self.spares = Spares()  # The unused TLS connections that calls have opened.
         self._requested_at = -inf  # Unix time. Minus infinity makes the next request due.
         if self.current is not None:
             self.is_settled.set()

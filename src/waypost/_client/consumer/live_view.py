@@ -26,8 +26,7 @@ from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, is_resolvable
 
-# How often an unchanged view is rewritten to the disk cache, so that it does not appear stale
-# there.
+# How often an unchanged view is rewritten to the disk cache, so that it does not look stale there.
 RESAVE_S: Final = 60.0
 
 
@@ -269,7 +268,6 @@ class LiveView:
             self.load_from_cache()
 
     def load_from_cache(self) -> None:
-        """Load the view from the cache, unless the view is already loaded or nothing is cached."""
         cache = self._context.cache
         recalled = cache.recall(self.service)
         if recalled is None or self.is_loaded:

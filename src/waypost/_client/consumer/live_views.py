@@ -27,8 +27,6 @@ _POLL_AFTER_LEAVE_REQUEST_S: Final = POLL.cap_ms / 1000 / 2
 
 
 class _Entry(msgspec.Struct, eq=False):
-    """One view of the client, with its watch and the key under which it is stored."""
-
     key: str
     live_view: LiveView
     watch: ViewWatch
@@ -199,7 +197,7 @@ class LiveViews:
         """Stop listening to the previous connection and its node, and listen to the new ones."""
         context = self.context
         if context.connection is not None:
-            context.connection.on_event = _ignore
+            context.connection.on_event = lambda *_: None
         if context.node is not None:
             context.node.close()
 
@@ -303,7 +301,3 @@ def _poll_when_told_to_leave(connection: NodeConnection, node: NodeProgress) -> 
         node.poll(_POLL_AFTER_LEAVE_REQUEST_S)
 
     connection.on_going = on_going
-
-
-def _ignore(kind: int, frame_id: int, body: bytes) -> None:
-    """Discard an event from a connection that has been replaced."""

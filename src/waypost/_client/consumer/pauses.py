@@ -83,10 +83,6 @@ class PauseDetector:
       deadline, but at most for the client's timeout.
 
     Both waits are shorter if the registry seems to be down.
-
-    Attributes:
-        used_at: The Unix time at which any view of the client was last used.
-        on_pause: A callback that runs on the client loop when a pause has been detected.
     """
 
     def __init__(self, channel: Channel, views: LiveViews, timeout_s: float) -> None:
@@ -95,11 +91,11 @@ class PauseDetector:
         self._views = views
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
-        self.on_pause: Callable[[], None] = lambda: None
+        self.on_pause: Callable[[], None] = lambda: None  # Runs on the client loop.
         self._is_closed = False
 
         self._ran_at = time()  # The Unix time at which the client loop was last seen running.
-        self.used_at = self._ran_at
+        self.used_at = self._ran_at  # The Unix time at which any view was last used.
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
         # The loop time until which all calls wait for the round trip after the latest pause.
         self._calls_wait_until = -inf
@@ -301,11 +297,9 @@ class Freshness:
     async def catch_up(self, time_left_s: float = 0.0) -> None:
         """Wait until the pool reflects the changes that a pause of the process has delayed.
 
-        The first time, also wait until the view is in the disk cache.
-
-        Args:
-            time_left_s: With the default, the wait for the registry is brief. A call that would
-                fail with the old instances passes the time until its deadline, to wait longer.
+        The first time, also wait until the view is in the disk cache. By default, the wait for the
+        registry is brief. A call that would fail with the old instances passes the time until its
+        deadline, to wait longer.
         """
         with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
             async with asyncio.timeout(self._pauses.caller_timeout_s(time_left_s)):

@@ -81,7 +81,6 @@ class ServiceTls:
         return None if self._keeper is None else self._keeper.spares
 
     async def wait_for_first_request(self) -> None:
-        """Wait until the first request has ended with a certificate or an error."""
         if self._keeper is not None:
             await self._keeper.is_settled.wait()
 
@@ -118,7 +117,6 @@ class ServiceTls:
         return Reachable(without_tls, why)
 
     def close(self) -> None:
-        """Stop calling ``on_change``."""
         if self._keeper is not None:
             self._keeper.on_change.remove(self._on_change)
 
@@ -418,16 +416,12 @@ class LiveService:
         long_poll_until_s: float = 0.0,
         page_part: PagePart | None = None,
     ) -> StartedCall:
-        """Start tracking an attempt.
+        """Start tracking an attempt, which must be passed to ``end``, ``release`` or ``forget``.
 
         Args:
-            endpoint: The instance that was picked.
             is_timed: Whether the attempt becomes overdue if it has no response for ``OVERDUE_S``.
             long_poll_until_s: The monotonic time until which waiting is normal for this attempt.
             page_part: The load of a web page to which the attempt belongs, if any.
-
-        Returns:
-            The attempt, which the caller must pass to ``end``, ``release`` or ``forget``.
         """
         if self.live_view.is_choice_wanted:
             self._report_choice(endpoint)
@@ -482,13 +476,11 @@ class LiveService:
         return elapsed_ns
 
     def release(self, started: StartedCall, *, is_timed: bool = True) -> None:
-        """Finish an attempt, and count it without affecting the choice of instances."""
         elapsed_ns = self._clock_ns() - started.began_ns if is_timed else None
         self.traffic.count(started, None, elapsed_ns, "")
         started.stop()
 
     def forget(self, started: StartedCall) -> None:
-        """Finish an attempt without counting it."""
         self.traffic.forget(started)
         started.stop()
 

@@ -37,13 +37,7 @@ from waypost._base.protocol.calls.call_settings import CallSettings
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.consumer.cached_service import CachedService, successor, with_routing_of
 from waypost._client.settings.namespace import RememberedNames
-from waypost.model import (
-    Instance,
-    Record,
-    Revision,
-    ServiceName,
-    Source,
-)
+from waypost.model import Instance, Record, Revision, ServiceName, Source
 
 log = SafeLogger("waypost.client")
 
@@ -100,8 +94,6 @@ def _claim(directory: Path) -> str:
 
 
 class ServiceCache:
-    """The cache of last known instances for one registry."""
-
     def __init__(self, directory: Path | None, registry: str) -> None:
         """Create a cache, which is in memory only if ``directory`` is None.
 
@@ -113,9 +105,9 @@ class ServiceCache:
         self._is_temporary = directory is not None and directory == temporary_directory()
 
         self._why_unusable = ""
-        # The file of the names belongs to the registry and not to a service, so its key is empty.
 
-        # The default namespace of each credential, for qualifying names during an outage.
+        # The default namespace of each credential, for qualifying names during an outage. Its file
+        # belongs to the registry and not to a service, so the key is empty.
         self.names = RememberedNames(self.private_path(key="", suffix=".names"))
 
         self._remembered: dict[ServiceName, CachedService] = {}  # The most recently stored is last.
@@ -197,7 +189,6 @@ class ServiceCache:
         return service in self._static
 
     def recall(self, service: ServiceName) -> Recalled | None:
-        """Return the cached entry of a service and its source, or None if there is no entry."""
         if entry := self._static.get(service) or self._remembered.get(service):
             return Recalled(entry, "cache")
         entry = self._read(service)
@@ -210,10 +201,7 @@ class ServiceCache:
         return entry.rule, entry.calls
 
     def write_later(self, service: ServiceName, make: Callable[[], CachedService]) -> None:
-        """Schedule writing a service's cache entry to disk.
-
-        ``make`` is called just before the write to build the entry.
-        """
+        """Schedule a write of a service's entry, which ``make`` builds just before that write."""
         if self._directory is None:
             return
         self._due[service] = make
@@ -386,8 +374,7 @@ class ServiceCache:
         if len(files) <= FILES_MAX:
             return
 
-        by_age = sorted(files, key=_modified_at)
-        for path in by_age[: len(files) - FILES_MAX]:
+        for path in sorted(files, key=_modified_at)[: len(files) - FILES_MAX]:
             path.unlink(missing_ok=True)
 
     def _warn_once(self, what: str) -> None:

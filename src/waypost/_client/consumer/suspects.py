@@ -264,8 +264,7 @@ class Suspects:
         self._names = HostNames(forgets_deleted=True)
 
         self._skipped_until: dict[Target, float] = {}  # Event loop time.
-        # An instance is used again once the registry has heard its provider after this Unix time
-        # (ms).
+        # The Unix time (ms) after which the registry must hear the provider, to readmit it.
         self.dropped: dict[Target, int] = {}
 
     # Reports
@@ -373,7 +372,7 @@ class Suspects:
         await asyncio.sleep(PROBE_S)  # A probe without a test sleeps too, to drive ``_expire``.
         self._end_probe(target)
 
-    # ``start_task`` restarts a task that raises. A probe that has left ``_client.probes`` could no
+    # ``start_task`` restarts a task that raises. A probe that has left ``_probes`` could no
     # longer be canceled, so it must not raise.
     @never_raises
     def _end_probe(self, target: Target) -> None:

@@ -185,7 +185,6 @@ class TrafficReporter:
         self.tally.take_reports(self.kind, consumer="", period_ms=0)
 
     def close(self) -> None:
-        """Send the last report."""
         self._is_closed = True
         self.report()
 
@@ -309,7 +308,6 @@ class ServiceTraffic:
             reporter.schedule()
 
     def count_overdue(self, attempt: _Attempt) -> None:
-        """Count an attempt that has had no response for ``OVERDUE_S``."""
         reporter = self.reporter
         if reporter is not None and _is_local(attempt):
             prefix = self._status_prefix(attempt, status="", bucket=OVERDUE)
@@ -338,7 +336,6 @@ class ServiceTraffic:
         """Count an attempt for the next traffic report. A finalizer may call this method.
 
         Args:
-            attempt: The attempt that has ended.
             outcome: The outcome, or None if the caller has abandoned the attempt.
             elapsed_ns: The duration, or None if it says nothing about the instance.
             status: One of ``STATUSES``, or "" if the attempt has succeeded or was no longer needed.
@@ -396,7 +393,10 @@ class ServiceTraffic:
             self._judge_page(tally, attempt, status)
 
         key = self._key(attempt, prefix + status, bucket)
-        failed_route = _route_of_request(request) if bucket == FAILED else ""
+        failed_route = ""
+        if bucket == FAILED and request is not None:
+            method, target = request
+            failed_route = route_of(method, target) if target else ""
         if attempt in tally.streams:
             tally.end_stream(attempt, key, monotonic_ns(), failed_route)
         elif failed_route:
@@ -463,11 +463,3 @@ class ServiceTraffic:
 
 def _is_local(attempt: _Attempt) -> bool:
     return SITE_KEY not in attempt.instance.meta
-
-
-def _route_of_request(request: tuple[str, str] | None) -> str:
-    """Return the route for a method and a target, or "" if they are unknown."""
-    if request is None:
-        return ""
-    method, target = request
-    return route_of(method, target) if target else ""

@@ -39,8 +39,6 @@ HOLD_S: Final = 5.0
 
 
 class View:
-    """The records of a view, as of the cluster ``cluster`` at the revision ``revision``."""
-
     __slots__ = ("_set_aside", "cluster", "held", "records", "revision", "source")
 
     def __init__(self) -> None:
@@ -199,7 +197,7 @@ def diff(before: dict[Key, Record], after: dict[Key, Record], revision: Revision
         elif old is not record and not _is_same(old, record):
             changes.append(Change(record.revision, "changed", record, record.since_ms))
 
-    changes.sort(key=_revision)
+    changes.sort(key=lambda change: change.revision)
     changes += [_down(record, revision) for key, record in before.items() if key not in after]
     return changes
 
@@ -222,7 +220,3 @@ def _is_same(old: Record, new: Record) -> bool:
 
 def _key(record: Record) -> Key:
     return record.instance.service, record.instance.id
-
-
-def _revision(change: Change) -> Revision:
-    return change.revision

@@ -109,9 +109,8 @@ class ChangeQueue:
     def __init__(self, live_view: LiveView, client_loop: ClientLoop, timeout_s: float) -> None:
         """Subscribe to a view. This must be called on ``client_loop``."""
         self._client_loop = client_loop
-        # The changes that are ready for the application. `fill` appends to this queue, and only the
-        # reading task removes items. If that task is canceled, the unread changes stay in the
-        # queue.
+        # The changes that are ready for the application. `fill` appends them, and only the reading
+        # task removes them. If that task is canceled, the unread changes stay in the queue.
         self.taken: deque[WatchEvent] = deque()
 
         self.live_view = live_view
@@ -128,10 +127,7 @@ class ChangeQueue:
         self.notify(live_view.subscribers.roles.since({}))
 
     async def fill(self) -> None:
-        """Wait for changes, and move them to the ``taken`` queue.
-
-        If the watch is closed, return without adding any changes.
-        """
+        """Wait for changes, and move them to ``taken``. If the watch is closed, add none."""
         try:
             await self._fill()
         except Unavailable:
@@ -166,7 +162,6 @@ class ChangeQueue:
         self._changed.set()
 
     def notify(self, changes: list[WatchEvent]) -> None:
-        """Add changes to the buffer, and wake the task that is waiting to read them."""
         if not self._is_behind:
             if len(self._pending) + len(changes) > PENDING_MAX:
                 self._pending.clear()
@@ -195,15 +190,13 @@ class ChangeQueue:
     def _move_to_taken(self) -> None:
         # Update the ``Service`` objects before delivering the changes.
         self.live_view.scheduler.flush_unless_throttled()
-        self.taken.extend([self._pop() for _ in range(len(self._pending))])
+        events = list(self._pending)
+        self._pending.clear()
 
-    def _pop(self) -> WatchEvent:
-        """Remove the oldest pending change, record it in ``_known`` and return it."""
-        change = self._pending.popleft()
-
-        key = change.record.instance.service, change.record.instance.id
-        if change.kind == "down":
-            self._known.pop(key, None)
-        else:
-            self._known[key] = change
-        return change
+        for event in events:
+            key = event.record.instance.service, event.record.instance.id
+            if event.kind == "down":
+                self._known.pop(key, None)
+            else:
+                self._known[key] = event
+        self.taken.extend(events)

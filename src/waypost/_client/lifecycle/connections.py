@@ -29,9 +29,7 @@ FIRST_PAUSE_S: Final = 1.5
 # A response is prompt if its last data followed the request within this time, as most do.
 _PROMPT_MS: Final = 500
 
-# The layout is from linux/tcp.h.
-
-# The fields of `tcp_info` that are the last six fields of `SocketStatistics`.
+# The fields of `tcp_info` in linux/tcp.h that are the last six fields of `SocketStatistics`.
 _TCP_INFO: Final = struct.Struct(
     "=44xI"  # tcpi_last_data_sent
     "4xII"  # tcpi_last_data_recv and tcpi_last_ack_recv
@@ -88,18 +86,15 @@ class Connections:
     """Follows the connections of one server during its stop."""
 
     def __init__(self) -> None:
-        # When each socket, by inode, was last seen waiting. Its response began after that.
-        self._waited_s: dict[int, float] = {}
+        self._waited_s: dict[int, float] = {}  # When each socket was last seen waiting, by inode.
 
     def requests(
         self, listening: Listening, *, quiet_s: float = inf, pauses: bool = True
     ) -> list[InFlight] | None:
         """Return the requests in flight, or None if the system hides them.
 
-        Args:
-            listening: The server's address.
-            quiet_s: The time without data from the client after which a request is left out.
-            pauses: Whether to include the responses that may be pausing.
+        A request is left out after ``quiet_s`` without data from its client. ``pauses`` includes
+        the responses that may be pausing.
         """
         sockets = _sockets_at(listening, states=ESTABLISHED | LISTEN)
         if sockets is None:
@@ -118,14 +113,10 @@ class Connections:
                 requests.append(InFlight(age_s=statistics.since_sent_ms / 1000, stream_s=None))
             elif statistics.unsent or (pauses and statistics.may_be_streaming):
                 age_s = statistics.since_received_ms / 1000
-                stream_s = self._stream_s(statistics.inode, now_s)
+                # The response began when the socket was last seen waiting, if it ever was.
+                stream_s = now_s - self._waited_s.get(statistics.inode, -inf)
                 requests.append(InFlight(age_s=age_s, stream_s=stream_s))
         return requests
-
-    def _stream_s(self, inode: int, now_s: float) -> float:
-        """Return the time since a response began, or infinity if its beginning was not seen."""
-        waited_s = self._waited_s.get(inode)
-        return inf if waited_s is None else now_s - waited_s
 
 
 def is_closed(listening: Listening) -> bool:

@@ -23,11 +23,7 @@ _OBJECTS_MAX: Final = 5_000
 
 
 class Hook:
-    """The name, the settings and the meter of one application.
-
-    Attributes:
-        on_served: A function that is called when a patched server starts the application.
-    """
+    """The name, the settings and the meter of one application."""
 
     def __init__(self, name: str, options: Any, *, is_in_code: bool = True) -> None:
         """Read the environment. Raise ``Invalid`` for a malformed name or readiness port."""
@@ -39,6 +35,7 @@ class Hook:
         self.settings.ready_port()  # Fail now. A background thread could only log the error.
         self.is_in_code = is_in_code
         self.meter = LoadMeter()
+        # It is called when a patched server starts the application.
         self.on_served: Callable[[], object] = lambda: None
         # The hook's name and address until a server starts, which then gets its own.
         self._target = self.new_target()

@@ -95,29 +95,19 @@ def _tally_key(status: str, bucket: int) -> AttemptKey:
 
 
 class LoadMeter:
-    """The counters that the requests of one process update from any thread, with ``counter_lock``.
-
-    Attributes:
-        tally: The counts for the traffic reports, or None if the process reports no traffic. The
-            registrar of the instance adds its name, id and version.
-        running: The requests that have not ended, except for the ``websockets``.
-        completed: The number of successes and redirects since the process began.
-        failed: The number of failures since the process began.
-        waiting: The number of requests in the phase "waiting".
-        streams: The number of requests in the phase "streaming".
-        on_request: A function that is called once, when the next request begins.
-    """
+    """The counters that a process's requests update from any thread, with ``counter_lock``."""
 
     def __init__(self) -> None:
+        # The counts for the traffic reports, or None if the process reports no traffic.
         self.tally = Tally() if is_on(TRAFFIC_VARIABLE) else None
-        self.running: set[MeasuredRequest] = set()
+        self.running: set[MeasuredRequest] = set()  # Without the `websockets`.
         self.websockets: set[MeasuredRequest] = set()
-        self.on_request: Callable[[], object] | None = None
+        self.on_request: Callable[[], object] | None = None  # Called once, for the next request.
 
-        self.completed = 0
-        self.failed = 0
-        self.waiting = 0
-        self.streams = 0
+        self.completed = 0  # The successes and redirects since the process began.
+        self.failed = 0  # The failures since the process began.
+        self.waiting = 0  # The requests in the phase "waiting".
+        self.streams = 0  # The requests in the phase "streaming".
         # The time that requests have spent "waiting" since the previous report. A request subtracts
         # its start time when it begins, and adds the time at which it stops waiting, so one from
         # 100 to 130 contributes -100 + 130 = 30. The value is therefore negative while requests
@@ -204,13 +194,6 @@ class MeasuredRequest:
     counts, which have their own section at the end of the class.
 
     A successful request makes as few calls as possible, because they are most of the cost.
-
-    Attributes:
-        responded_ns: The time at which the response began, if it has.
-        has_response: Whether ``respond`` has been called.
-        phase: How the request counts as load.
-        long_poll_until_ns: The time until which the request may be a long poll, which is slow on
-            purpose, or 0 if it is not one. The gRPC integration sets it from a call's deadline.
     """
 
     __slots__ = (
@@ -237,7 +220,7 @@ class MeasuredRequest:
         self._meter = meter
         self._status = CANCELED  # A request that ends without a response was canceled.
         self.has_response = False
-        self.responded_ns: int | None = None
+        self.responded_ns: int | None = None  # When the response began, if it has.
 
         # Only the traffic counts use these attributes.
         self._tally = None if kind == "probe" else meter.tally
@@ -249,6 +232,8 @@ class MeasuredRequest:
         self._stream_key: AttemptKey | None = None
 
         self._is_overdue = False
+        # Until then, the request may be a long poll, which is slow on purpose. 0 if it is not one.
+        # The gRPC integration sets it from a call's deadline.
         self.long_poll_until_ns = 0
 
         # The request begins to count as load.

@@ -43,7 +43,7 @@ class State(msgspec.Struct, tag=True):
 class Report(msgspec.Struct, tag=True):
     """A worker's measurements since its previous report."""
 
-    load: LoadReport | None = None  # Since the previous report, or None if the worker was idle.
+    load: LoadReport | None = None  # None if the worker was idle.
     counts: list[tuple[AttemptKey, int]] = []
     routes: list[tuple[RouteKey, int]] = []
     requests: list[InFlight] | None = None

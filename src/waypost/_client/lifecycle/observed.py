@@ -60,17 +60,9 @@ UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with -
 
 
 class Worker(asyncio.Protocol):
-    """The connection to one observer.
+    """The connection to one observer."""
 
-    Attributes:
-        state: The latest state that the observer has sent.
-        is_settled: Whether the worker has completed a request, or has lived for ``SETTLE_S``.
-        is_frozen: Whether the worker has stopped responding to polls. See ``check``.
-        requests: The requests in flight, which a report lists only during a stop.
-        has_responded: An event that is clear while a poll waits for its report.
-    """
-
-    state: State
+    state: State  # The latest one that the observer has sent.
 
     def __init__(self, server: ObservedServer, secret: str) -> None:
         self._server = server
@@ -84,11 +76,11 @@ class Worker(asyncio.Protocol):
         self._silent_s = 0.0  # How long the current poll has had no response.
         self._cpu_time: float | None = None  # At the previous check of a silent worker, if any.
 
-        self.is_settled = False
-        self.is_frozen = False
+        self.is_settled = False  # The worker has completed a request, or has lived for `SETTLE_S`.
+        self.is_frozen = False  # It has stopped responding to polls. See `check`.
         self.has_websockets = False
-        self.requests: list[InFlight] | None = None
-        self.has_responded = asyncio.Event()
+        self.requests: list[InFlight] | None = None  # A report lists them only during a stop.
+        self.has_responded = asyncio.Event()  # Clear while a poll waits for its report.
         self.has_responded.set()
 
     @property
@@ -171,28 +163,18 @@ class Worker(asyncio.Protocol):
         self.is_frozen = self._cpu_time == previous_cpu_time or self._silent_s > BLOCKED_S
         self._server.update()
 
-    def _drop_untrusted_registry(self, settings: InstanceSettings) -> None:
-        """Ignore the registry that a worker names if it runs as another user.
-
-        That user must not make this process read a file, or send its token elsewhere.
-        """
-        if self._is_foreign:
-            settings.options.pop("registry", None)
-            settings.variables.pop("registry", None)
-
-    def _restore_types(self, settings: InstanceSettings) -> None:
+    def _take_state(self, state: State) -> None:
+        # Restore the types of the registry and the checks, which JSON has lost.
+        settings = state.settings
         for values in settings.options, settings.variables:
             registry = conceal(values.pop("registry", None))
-            if registry:
+            # A worker that runs as another user must not make this process read a file, or send
+            # its token elsewhere.
+            if registry and not self._is_foreign:
                 values["registry"] = registry
-
-        checks = settings.options.get("checks")
-        if checks:
+        if checks := settings.options.get("checks"):
             settings.options["checks"] = msgspec.convert(checks, list[Check])
 
-    def _take_state(self, state: State) -> None:
-        self._drop_untrusted_registry(state.settings)
-        self._restore_types(state.settings)
         self.state = state
         if self not in self._server.workers:
             self._server.workers.append(self)
@@ -230,19 +212,14 @@ class ObservedServer(Server):
     Each ``Worker`` calls ``update`` when it changes. That method derives the inherited attributes,
     which the lifecycle reads: the ``settings``, the address in ``listening``, the ``library``, and
     the health in ``is_frozen`` and ``why_unable``. It then sets the event ``changed``.
-
-    Attributes:
-        connections: All connected observers, including those that have sent nothing yet.
-        workers: The observers that have sent their state, oldest first.
-        selected: The workers that form the registered server.
     """
 
     def __init__(self, settings: InstanceSettings, listener: socket.socket, secret: str) -> None:
         super().__init__(settings)
         self.why_waiting = "no worker has loaded the application. See the log of the server."
-        self.connections: set[Worker] = set()
-        self.workers: list[Worker] = []
-        self.selected: list[Worker] = []
+        self.connections: set[Worker] = set()  # Including those that have sent nothing yet.
+        self.workers: list[Worker] = []  # Those that have sent their state, oldest first.
+        self.selected: list[Worker] = []  # Those that form the registered server.
         # The registrar's settings. `settings` combines them with those of the selected hook.
         self._own_settings = settings
 
@@ -346,10 +323,7 @@ class ObservedServer(Server):
 
     def _first_ports(self) -> set[int]:
         """Return the ports of the server that began to start first."""
-        for worker in self.workers:
-            if worker.ports:
-                return worker.ports
-        return set()
+        return next((worker.ports for worker in self.workers if worker.ports), set())
 
     def _apply_hook_settings(self, chosen: Listening | None) -> None:
         """Combine the registrar's settings with those of the chosen server's newest worker.
@@ -400,12 +374,8 @@ class ObservedServer(Server):
         there are none either, they are those that have only imported the application.
         """
         serving = self.in_phase("serving")
-        workers = _workers_at(listening, serving)
-        if workers:
-            return workers
-
         behind_proxy = [worker for worker in serving if not worker.ports]
-        return behind_proxy or self.in_phase("imported")
+        return _workers_at(listening, serving) or behind_proxy or self.in_phase("imported")
 
     def _update_replacement_wait(self, *, is_listening: bool) -> None:
         """Start or end the wait for a working worker, after which the server counts as down.

@@ -83,10 +83,6 @@ class Observer:
     and calls ``close`` when it has stopped. ``leave`` may come first, to drain the instance.
     Those methods run on the server's threads, or on a helper thread. ``_run`` and the methods that
     it calls run on the observer's own thread.
-
-    Attributes:
-        hold_signal: A function that intercepts the stop signal. It runs again after each poll,
-            because a program may replace the handler.
     """
 
     def __init__(
@@ -113,6 +109,8 @@ class Observer:
         # The address of the ancestor that is the registrar, or None if a worker must be.
         self._parent = parent_registrars.get(hook_key(hook.name))
 
+        # Intercepts the stop signal. It runs again after each poll, because a program may replace
+        # the handler.
         self.hold_signal: Callable[[], object] = stop_signal.install
         if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
             self.hold_signal = lambda: None

@@ -61,15 +61,6 @@ class Registrar:
 
     A server with a ``Claim`` registers only when that allows it, and never gives up. Its client
     stays open meanwhile, and each ``update`` takes another look at the instance id.
-
-    Attributes:
-        core: The client of the registry, or None while there is none.
-        registration: The instance's registration, or None while there is none.
-        readiness: The registry's latest response about the instance.
-        is_refused: Whether a refusal was reported, and no registration has succeeded since.
-        predecessor: The instance that the next registration continues. A process that takes over
-            from another worker sets it before the first ``update``.
-        ending: How the lifecycle ends. ``Lifecycle.stop`` sets it, and ``leave`` acts on it.
     """
 
     def __init__(self, server: Server, events: Events) -> None:
@@ -78,10 +69,12 @@ class Registrar:
 
         self.core: ClientCore | None = None
         self.registration: Registration | None = None
-        self.readiness: ReadyState = "unregistered"
-        self.is_refused = False
+        self.readiness: ReadyState = "unregistered"  # The registry's latest response.
+        self.is_refused = False  # A refusal was reported, and no registration has succeeded since.
+        # The instance that the next registration continues. A process that takes over from another
+        # worker sets it before the first `update`.
         self.predecessor: Predecessor | None = None
-        self.ending: Ending | None = None
+        self.ending: Ending | None = None  # `Lifecycle.stop` sets it, and `leave` acts on it.
 
         # The settings that `_apply` has last seen. If it is empty, `_apply` tries again.
         self._applied: dict[str, Any] = {}

@@ -29,31 +29,19 @@ Ending = Literal[
 
 
 class Server:
-    """A server as its lifecycle sees it. The base class is a server with a fixed address.
-
-    Attributes:
-        listening: The server's address, or None until it accepts requests.
-        changed: The event to set after a change of another attribute.
-        why_waiting: The reason why the server has no address yet.
-        why_unable: The reason why the server cannot serve requests, or "".
-        other_ports: The program's other ports, if the registered one was a guess.
-        library: The name of the server library, if Waypost's code runs inside it, or "".
-        crash: How the server has crashed, or "".
-        is_frozen: Whether all of the server's workers have stopped responding.
-        claim: Decides when a deployed replica may use its instance id. None for any other server.
-    """
+    """A server as its lifecycle sees it. The base class is a server with a fixed address."""
 
     def __init__(self, settings: InstanceSettings, listening: Listening | None = None) -> None:
         self.settings = settings
-        self.listening: Listening | None = listening
-        self.changed = asyncio.Event()
-        self.why_waiting = ""
-        self.why_unable = ""
-        self.library = ""
-        self.crash = ""
-        self.is_frozen = False
-        self.other_ports: tuple[int, ...] = ()
-        self.claim: Claim | None = None
+        self.listening: Listening | None = listening  # None until the server accepts requests.
+        self.changed = asyncio.Event()  # To be set after a change of another attribute.
+        self.why_waiting = ""  # Why the server has no address yet.
+        self.why_unable = ""  # Why the server cannot serve requests, or "" if it can.
+        self.library = ""  # The name of the server library, if Waypost's code runs inside it.
+        self.crash = ""  # How the server has crashed, if it has.
+        self.is_frozen = False  # All of the server's workers have stopped responding.
+        self.other_ports: tuple[int, ...] = ()  # Only if the registered port was a guess.
+        self.claim: Claim | None = None  # Only for a deployed replica.
 
     @property
     def is_registrable(self) -> bool:

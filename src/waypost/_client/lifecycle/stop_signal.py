@@ -60,12 +60,7 @@ class StopSignal:
       drain, the server's callback is scheduled on that loop.
     - ``_wrap_handler``, for any other handler. After the drain, the process signals itself again.
 
-    A server's integration may replace the two attributes.
-
-    Attributes:
-        is_stopping: A function that returns True if the server got the signal too early, before
-            ``install``.
-        stop_server: A function that stops the server if its own handler cannot be found.
+    A server's integration may replace ``is_stopping`` and ``stop_server``.
     """
 
     def __init__(self, drain: Callable[[], None]) -> None:
@@ -76,7 +71,9 @@ class StopSignal:
         self._installed_handler: object = None
         self._has_console_handler = False  # The handler for Windows, which no server replaces.
         self._pid = 0  # The process that has installed the handler. A forked child needs its own.
+        # Returns True if the server got the signal too early, before `install`.
         self.is_stopping: Callable[[], bool] = lambda: False
+        # Stops the server if its own handler cannot be found.
         self.stop_server: Callable[[], None] = partial(signal_main_thread, signal.SIGINT)
 
     def prepare(self) -> None:

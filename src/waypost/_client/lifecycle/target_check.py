@@ -34,11 +34,7 @@ DISCARDED_BYTES_MAX: Final = 64 << 20
 
 
 class HookedService:
-    """The name and address of one hook in this process.
-
-    Attributes:
-        socket: The address that the server listens on, once it is known.
-    """
+    """The name and address of one hook in this process."""
 
     def __init__(self, service: str, host: str | None, port: int | None) -> None:
         """Record a hook, with the host and port that the user has set, if any."""
@@ -48,7 +44,7 @@ class HookedService:
         self._full_name = ""  # The name with its namespace, or "" until the namespace is known.
         self._started_s = inf  # When the server began to start, or infinity if it has not.
         self._stopped_s = inf  # When the server began to stop, or infinity if it has not.
-        self.socket: Listening | None = None
+        self.socket: Listening | None = None  # Where the server listens, once that is known.
         _hooks.add(self)
 
     def note_full_name(self, name: str, full_name: str) -> None:

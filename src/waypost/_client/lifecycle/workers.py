@@ -58,8 +58,7 @@ class Workers(ABC):
     is_shared: bool  # Whether other processes can serve the same instance.
 
     @abstractmethod
-    def read(self) -> SharedInstance | None:
-        """Return the instance, or None if there is none."""
+    def read(self) -> SharedInstance | None: ...
 
     @abstractmethod
     def note(self, instance: SharedInstance | None) -> None:

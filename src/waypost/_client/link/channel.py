@@ -41,6 +41,8 @@ from waypost.errors import (
 )
 from waypost.model import Revision
 
+log = SafeLogger("waypost.client")
+
 # The longest time for which the old connection waits for the first responses on the new one. It is
 # enough for a leader election to finish.
 HAND_OVER_S: Final = 5.0
@@ -52,8 +54,6 @@ RETIRE_S: Final = 1.0
 # The average delay before a new client reconnects to a randomly chosen node. It lets short-lived
 # clients exit without opening a second connection.
 SPREAD_S: Final = 2.0
-
-log = SafeLogger("waypost.client")
 
 CLOSE_S: Final = 1.0  # How long `close` waits to send buffered data. It must not delay an exit.
 
@@ -105,7 +105,7 @@ class Channel:
         self._latest_connection: NodeConnection | None = None
 
         self.disconnected_at = self._loop.time()
-        self._has_connected = False
+        self.has_connected = False
         self._is_suspended = False
         self._is_closed = False
         self._changed = asyncio.Event()
@@ -168,13 +168,9 @@ class Channel:
         return self._failover.has_choice
 
     @property
-    def has_connected(self) -> bool:
-        return self._has_connected
-
-    @property
     def is_starting(self) -> bool:
         """Whether the channel has never been connected, but has not tried every address yet."""
-        return not (self._is_static or self._has_connected or self._failover.has_tried_all)
+        return not (self._is_static or self.has_connected or self._failover.has_tried_all)
 
     @property
     def why_unreachable(self) -> str:
@@ -203,10 +199,6 @@ class Channel:
     async def connected(self, *, give_up: GiveUp = "if_never_connected") -> NodeConnection:
         """Wait for an open connection and return it. The caller must apply its own timeout.
 
-        Args:
-            give_up: Whether to raise an error once every address has failed, instead of waiting
-                for further attempts.
-
         Raises:
             Unavailable: The channel is closed, or all addresses have failed.
         """
@@ -217,7 +209,7 @@ class Channel:
             if connection is not None:
                 return connection
 
-            is_first_connection = not self._has_connected
+            is_first_connection = not self.has_connected
             may_give_up = give_up == "always" or (give_up != "never" and is_first_connection)
             has_failed = may_give_up and self._failover.has_tried_all
             if self._is_static or has_failed:
@@ -278,7 +270,6 @@ class Channel:
             connection.abort(why)
 
     def resume(self) -> None:
-        """Connect again if the channel is suspended."""
         self._set_suspended(is_suspended=False)
 
     def _set_suspended(self, *, is_suspended: bool) -> None:
@@ -438,13 +429,13 @@ class Channel:
 
         self._failover.moved(connection.address)
         discovered = self._learn_nodes(connection, connection.welcome.members)
-        if discovered and not self._has_connected:
+        if discovered and not self.has_connected:
             wait_s = SPREAD_S * (0.5 + self._random())
             self._spread_timer = self._loop.call_later(wait_s, self._spread, discovered)
 
         self._plan_token_warning(connection.welcome.token_left_ms)
 
-        self._has_connected = True
+        self.has_connected = True
         self.refusal = None
         log.info("Connected to the registry at %s.", connection.address)
 

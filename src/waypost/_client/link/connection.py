@@ -88,8 +88,6 @@ _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 
 # Receives a watch event as the frame kind, the watch id and the body.
 FrameHandler = Callable[[int, int, bytes], None]
-
-
 # Receives a write response as the connection, the frame kind, the id and the body.
 OnWritten = Callable[["NodeConnection", int, int, bytes], None]
 
@@ -111,7 +109,6 @@ class ClientOrigin:
         self._last_id = 0
 
     def next_id(self) -> int:
-        """Return a frame id that this client has not used before."""
         assert self._last_id < ID_MAX, (
             "The client has used all 2**32 - 1 frame ids. Open a new client."
         )
@@ -142,18 +139,18 @@ class NodeConnection(asyncio.Protocol):
         self.redirect_address = ""  # A less loaded node, if this node has recommended one.
 
         # Callbacks, which the users of the connection replace
-        self.on_data: Callable[[], None] = _nothing
+        self.on_data: Callable[[], None] = _ignore
         self.on_event: FrameHandler = _ignore
-        self.on_written: OnWritten = _ignore_written
-        self.on_silent: Callable[[], None] = _nothing
-        self.on_late: Callable[[], None] = _nothing
-        self.on_going: Callable[[], None] = _nothing
+        self.on_written: OnWritten = _ignore
+        self.on_silent: Callable[[], None] = _ignore
+        self.on_late: Callable[[], None] = _ignore
+        self.on_going: Callable[[], None] = _ignore
         # Called with the addresses that the node advertises.
-        self.on_nodes: Callable[[tuple[str, ...]], object] = lambda _: None
+        self.on_nodes: Callable[[tuple[str, ...]], object] = _ignore
         # Called when another connection has taken over the session.
-        self.on_moved: Callable[[], None] = _nothing
+        self.on_moved: Callable[[], None] = _ignore
         # Called when another process has registered the id of one of the session's instances.
-        self.on_superseded: Callable[[wire.Holding], None] = lambda _: None
+        self.on_superseded: Callable[[wire.Holding], None] = _ignore
 
         # The socket
         self._loop = loop
@@ -177,7 +174,7 @@ class NodeConnection(asyncio.Protocol):
         # Frames that wait to be written to the socket
         self._outbox: list[bytes] = []
         self._is_flush_scheduled = False
-        self._before_flush: Callable[[], None] = _nothing
+        self._before_flush: Callable[[], None] = _ignore
         self._can_send = asyncio.Event()
         self._can_send.set()
 
@@ -232,12 +229,10 @@ class NodeConnection(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
-        """Whether the connection is established and not closing."""
         return self._transport is not None and not self._why
 
     @property
     def has_pending_drain(self) -> bool:
-        """Whether a drain is waiting for its response on this connection."""
         return self.is_open and bool(self._drains)
 
     @property
@@ -416,9 +411,8 @@ class NodeConnection(asyncio.Protocol):
             self._loop.call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Write all queued frames to the socket together."""
         prepare = self._before_flush
-        self._before_flush = _nothing
+        self._before_flush = _ignore
         prepare()
         self._is_flush_scheduled = False
 
@@ -477,15 +471,12 @@ class NodeConnection(asyncio.Protocol):
             liveness.become_busy(self._loop.time())
             self._schedule_check()
 
-    # Helpers for closing
-
     def _close_if_retired(self) -> None:
         are_requests_done = all(future.done() for future in self._requests.values())
         if self._is_retiring and are_requests_done and not self._write_ids:
             self.close("switched to another node")
 
     def _closed_error(self) -> Unavailable:
-        """Build the error for a request that fails because the connection is closed."""
         why = self._why or "not connected"
         if not hasattr(self, "welcome"):  # The callers of open_connection() add the address.
             return Unavailable(why)
@@ -641,14 +632,7 @@ def error_of(fault: wire.Fault) -> WaypostError:
     return kind(fault.message)
 
 
-def _ignore(kind: int, frame_id: int, body: bytes) -> None: ...
-
-
-def _ignore_written(connection: NodeConnection, kind: int, write_id: int, body: bytes) -> None: ...
-
-
-def _nothing() -> None:
-    """Do nothing."""
+def _ignore(*_: object) -> None: ...
 
 
 _connections: weakref.WeakSet[NodeConnection] = weakref.WeakSet()

@@ -74,8 +74,7 @@ class NodeFailover:
         self._was_busy = False  # A TLS handshake has timed out since the last stable connection.
         # The last failed attempt reached a node, which refused the login.
         self._was_refused = False
-
-        self._whys: dict[Address, str] = {}
+        self.whys: dict[Address, str] = {}  # The latest reason for each address that has failed.
         self._delay_max_ms = REFUSED_CAP_MS  # `limit_delay` lowers it for a short lease.
 
     @property
@@ -148,7 +147,7 @@ class NodeFailover:
         self._was_refused = is_refused
         self._was_busy |= is_busy
         self._failures += 1
-        self._whys[address] = why
+        self.whys[address] = why
         self._advance_from(address)
 
     def lost(self, address: Address, why: str, lived_ms: int) -> None:
@@ -156,8 +155,8 @@ class NodeFailover:
         if lived_ms >= LIVED_MS:
             self._failures = 0
             self._was_busy = False
-            self._whys.clear()
-            self._whys[address] = why
+            self.whys.clear()
+            self.whys[address] = why
             self._advance_from(address)
         else:
             self.failed(address, why)
@@ -175,13 +174,7 @@ class NodeFailover:
             self._order.append(address)
         self._at = self._order.index(address)
 
-    @property
-    def whys(self) -> Mapping[Address, str]:
-        """The latest failure reason for each address that has failed."""
-        return self._whys
-
     def _advance_from(self, address: Address) -> None:
-        """Advance to the next address, if ``address`` is the current one."""
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)
 

@@ -95,7 +95,6 @@ class Liveness:
     # Silence
 
     def note_received(self, now: float) -> None:
-        """Record that data has arrived, which ends the silence."""
         self.last_received_at = now
         self._silent_since = now
         self.expects_data = False
@@ -132,7 +131,6 @@ class Liveness:
         return self._silence_s(now) >= self._silent_pings * self._ping_ms / 1000
 
     def is_dead(self, now: float) -> bool:
-        """Return True if the silence has lasted for ``deadline_ms``."""
         return self._silence_s(now) >= self._deadline_ms / 1000
 
     def double_silence_limit(self) -> None:

@@ -40,8 +40,6 @@ class LoginConnection(Protocol):
 class Login:
     """The token that a client has received for its JWT."""
 
-    __slots__ = ("_ends_at", "_renewals", "token")
-
     def __init__(self) -> None:
         self.token = ""
         self._ends_at = 0.0

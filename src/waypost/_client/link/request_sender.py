@@ -88,7 +88,6 @@ class RequestSender:
         """Send a request, retrying if necessary, and return the response body.
 
         Args:
-            kind: The frame kind.
             request: A function that builds the request for each attempt, or None for an empty body.
             connect: A function that waits for a connection while there is none. By default, the
                 request waits until its timeout.

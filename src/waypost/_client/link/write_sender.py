@@ -176,7 +176,7 @@ class WriteSender:
 
     def __init__(self, channel: Channel) -> None:
         # Called when a write fails because the session is not attached.
-        self.on_unattached: Callable[[], None] = _nothing
+        self.on_unattached: Callable[[], None] = lambda: None
 
         self.retry = Retry(self._resend_refused, channel.leave)
         self._channel = channel
@@ -377,7 +377,3 @@ def _fail(futures: list[asyncio.Future[Written]], error: WaypostError) -> None:
 
 def _is_pending(future: asyncio.Future[Written]) -> bool:
     return not future.done()
-
-
-def _nothing() -> None:
-    """Do nothing."""

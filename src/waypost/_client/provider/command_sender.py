@@ -68,21 +68,17 @@ class SessionAttachment:
         self._request: asyncio.Future[bytes] | None = None
 
         self._requested_lease: _Lease | None = None
-        self._is_attached = False
+        self.is_attached = False
 
     @property
     def state(self) -> AttachState:
         if self._lease is None:
             return AttachState.NOT_NEEDED
         if self._request is None:
-            return AttachState.ATTACHED if self._is_attached else AttachState.DETACHED
+            return AttachState.ATTACHED if self.is_attached else AttachState.DETACHED
         if self._requested_lease == self._lease:
             return AttachState.ATTACHING
         return AttachState.ATTACHING_OLD_LEASE
-
-    @property
-    def is_attached(self) -> bool:
-        return self._is_attached
 
     def shorten_lease(self, ttl_ms: int, grace_ms: int) -> None:
         """Lower the lease to these limits. A changed lease requires attaching the session again."""
@@ -93,15 +89,15 @@ class SessionAttachment:
         lease = _Lease(ttl_ms, grace_ms)
         if lease != self._lease:
             self._lease = lease
-            self._is_attached = False
+            self.is_attached = False
 
     def mark_detached(self) -> None:
         """Record the node's report that the session is not attached to the current connection."""
-        self._is_attached = False
+        self.is_attached = False
 
     def disconnected(self) -> None:
         """Record the loss of the connection, and ignore the response to any request on it."""
-        self._is_attached = False
+        self.is_attached = False
         self._request = None
 
     def attach(self, connection: NodeConnection) -> None:
@@ -142,7 +138,7 @@ class SessionAttachment:
         self.denial = None
         self._retry.succeeded()
         # If the lease was shortened during the request, another request is needed.
-        self._is_attached = self._requested_lease == self._lease
+        self.is_attached = self._requested_lease == self._lease
         self._on_attached(attached)
 
 
@@ -315,7 +311,6 @@ class CommandSender:
         connection.on_superseded = self._on_id_taken_over
 
     def disconnected(self) -> None:
-        """Stop sending commands until the next connection is established."""
         self.connection = None
         self.attachment.disconnected()
         self._retry.cancel()

@@ -182,7 +182,6 @@ class DesiredState:
         return len(self._instances)
 
     def find(self, service: str, instance_id: str) -> DesiredInstance | None:
-        """Return the instance with this id, or None if this client does not own it."""
         return self._instances.get((service, instance_id))
 
     def add(self, desired: DesiredInstance) -> None:

@@ -360,11 +360,9 @@ class RegistrationRequest:
         complete_checks(self._checks or (), instance)
         self._health: Health = health
 
-        # Never register a permanent instance (one without a TTL) in the background. Programs often
-        # exit right after registering such an instance, and a pending registration would then be
-        # lost.
-
         # Whether an unreachable registry leaves the registration pending instead of failing it.
+        # That never applies to a permanent instance (one without a TTL). Programs often exit right
+        # after registering such an instance, and a pending registration would then be lost.
         self._allows_background = wait is None and self._ttl_ms != 0
         # How long to wait for an unreachable registry. With 0, the wait ends as soon as the channel
         # gives up, or after the client's timeout.
@@ -398,10 +396,9 @@ class RegistrationRequest:
             raise
 
     def give_up(self) -> None:
-        """Cancel the registration.
+        """Cancel the registration, because ``start`` has failed or was interrupted.
 
-        This is called if ``start`` fails or is interrupted, because the caller then has no
-        ``Registration`` object with which to deregister the instance.
+        The caller then has no ``Registration`` with which to deregister the instance.
         """
 
         def leave() -> None:

@@ -113,10 +113,8 @@ class ClientSession:
         checks: tuple[Check, ...] | None = None,
         has_default_id: bool = False,
     ) -> DesiredInstance:
-        """Start registering an instance.
-
-        If ``ttl_ms`` is 0, the instance is permanent. Otherwise, the instance is tied to this
-        session.
+        """Start registering an instance. It is tied to this session, or permanent if ``ttl_ms`` is
+        0.
         """
         self._requests.check_open()
         session_id = self._attachment.session_id if ttl_ms else ""
@@ -409,8 +407,6 @@ class ClientSession:
                 for desired in crashed:
                     await self.ended(desired)
         return all(desired.has_ended for desired in crashed)
-
-    # Waiting tasks
 
     def _notify_waiters(self) -> None:
         self._changed.set()

@@ -33,7 +33,6 @@ _TYPES: Final = {
     "host": _Accepted((NoneType, str), "a string", "'10.0.0.5'"),
     "id": _Accepted((NoneType, str), "a string", "'orders-1'"),
     "weight": _Accepted((NoneType, *_NUMBER), "a number", "2"),
-    "enabled": _Accepted((NoneType, bool), "a boolean", "False"),
     "shares": _Accepted((Mapping,), "a dict of percentages", "{'2.14': 95, '2.15': 5}"),
     "why": _Accepted((str,), "a string", "'new disk'"),
     "zone": _Accepted((str,), "a string", "'eu-1'"),

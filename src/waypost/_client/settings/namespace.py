@@ -28,10 +28,7 @@ from waypost._base.protocol.access.connection_string import ConnectionString
 from waypost._base.protocol.calls.service_hosts import DEFAULT_SITE
 from waypost._base.protocol.native.wire import Welcome
 from waypost._base.user_files import read_user_file
-from waypost._client.settings.variables import (
-    NAMESPACE_VARIABLE,
-    NO_NAMESPACE,
-)
+from waypost._client.settings.variables import NAMESPACE_VARIABLE, NO_NAMESPACE
 from waypost.model import (
     ServiceName,
     qualified,
