@@ -15,7 +15,6 @@ from waypost.model import Instance, validate_host
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
 # The metadata keys for the parts of a provider's URL.
 SCHEME: Final = "scheme"
-
 PATH: Final = "path"
 
 # A URL's scheme and authority. `urlsplit` is fast only for the 128 URLs that it caches.

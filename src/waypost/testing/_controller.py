@@ -302,7 +302,6 @@ class RegistryController:
         return min([DEADLINE_MS * 1_000_000, *leases]) // PINGS_PER_LEASE
 
     async def _wait_until_committed(self) -> None:
-        """Wait until no write is pending."""
         while self._node.replica.waiting_commands:  # noqa: ASYNC110 - in memory, a turn or two
             await asyncio.sleep(0)
 

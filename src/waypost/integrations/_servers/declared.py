@@ -64,21 +64,17 @@ class AppHook(Hook):
       whichever finds the server first. It waits again after that server has stopped.
     - Patched: A patched server has called ``on_served``, and uses an observer of its own. This
       state overrides the other two, and is final.
-
-    Attributes:
-        arguments: The name, options and environment variables, by which ``declare`` finds the hook.
-        must_announce_close: Whether the server closes each connection without telling its client.
-        _has_server: Set when a server announces itself, through ``note_startup`` or ``on_served``.
-            That ends the thread that looks at the process's sockets.
     """
 
     def __init__(self, name: str, options: dict[str, Any]) -> None:
         super().__init__(name, options)
         self.pid = os.getpid()
         self.on_served = self._hand_over_to_patch
-        self.arguments = name, options, read_variables()
+        self.arguments = name, options, read_variables()  # By these, `declare` finds the hook.
+        # Whether the server closes each connection without telling its client.
         self.must_announce_close = False
         self._observer: Observer | None = None
+        # Set by `note_startup` or `on_served`, which ends the thread that looks at the sockets.
         self._has_server = Flag()
         self._is_patched = False
         declared_hooks.append(self)
@@ -90,9 +86,7 @@ class AppHook(Hook):
             return
 
         patch_servers()
-        if (
-            hook_key(name) in parent_registrars
-        ):  # A parent such as ``waypost run`` registers the name.
+        if hook_key(name) in parent_registrars:  # Such as ``waypost run``.
             self._observer = Observer(self, library=_UNKNOWN_LIBRARY, phase="imported")
             return
 

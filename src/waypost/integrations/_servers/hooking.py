@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import closing, contextmanager, suppress
 from functools import partial, wraps
-from typing import Any, Final, NamedTuple, cast
+from typing import Any, Final, cast
 
 from waypost._base.os.safe_logging import never_raises
 from waypost._client.lifecycle.channel import parent_registrars
@@ -36,15 +36,13 @@ _TEST_CLIENTS: Final = (
 )
 
 
-class HookedApp(NamedTuple):
-    """An application with its hooks, of which there is one for each service name."""
+def _choose_hooks(
+    library: str, app: Any, add_hook: Callable[[Any, Hook], Any]
+) -> tuple[Any, list[Hook]]:
+    """Return an application with one hook for each service name, and those hooks.
 
-    app: Any
-    hooks: list[Hook]
-
-
-def _choose_hooks(library: str, app: Any, add_hook: Callable[[Any, Hook], Any]) -> HookedApp:
-    """Keep the hooks that an application has, and add automatic ones for the missing names."""
+    The application keeps the hooks that it has, and gets automatic ones for the missing names.
+    """
     hooks = _existing_hooks(app)
     for name in automatic:
         if hook_key(name) in hooks:
@@ -59,7 +57,7 @@ def _choose_hooks(library: str, app: Any, add_hook: Callable[[Any, Hook], Any]) 
         if hook_key(declared.name) in hooks:
             declared.on_served()
 
-    return HookedApp(app, list(hooks.values()))
+    return app, list(hooks.values())
 
 
 def _existing_hooks(app: Any) -> dict[str, Hook]:
@@ -121,11 +119,7 @@ def wrap(module: Any, path: str, wrapper: Callable[..., Any]) -> None:
 
 
 class ObservedRun:
-    """One run of a server, with an observer for each hook of its application.
-
-    Attributes:
-        app: The application that the server must run.
-    """
+    """One run of a server, with an observer for each hook. The server must run ``app``."""
 
     def __init__(
         self,
@@ -136,11 +130,8 @@ class ObservedRun:
     ) -> None:
         """Begin to observe a server that is about to start its application.
 
-        Args:
-            library: The name of the server.
-            app: The application, which may have hooks in code.
-            add_hook: Returns an application with one more hook.
-            addresses: The addresses that the server is configured with, if they are known.
+        ``add_hook`` returns an application with one more hook. ``addresses`` are those that the
+        server is configured with, if they are known.
         """
         self.app, hooks = _choose_hooks(library, app, add_hook)
 

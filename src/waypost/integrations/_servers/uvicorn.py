@@ -36,9 +36,7 @@ async def _startup(wrapped: Any, server: Any, args: Any, kwargs: Any) -> None:
     finally:
         # A worker that has received SIGTERM must not register after the others have drained.
         if server.started and not server.should_exit:
-            sockets: list[Any] = []
-            for listener in server.servers:
-                sockets.extend(listener.sockets)
+            sockets = [sock for listener in server.servers for sock in listener.sockets]
             observed.serve(addresses_of(sockets, config.ssl))
         else:
             observed.close()

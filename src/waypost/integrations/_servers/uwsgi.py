@@ -172,16 +172,13 @@ class _StopSignals:
     2. uWSGI replaces them with its own. ``hold`` saves the one for SIGHUP, and restores Python's.
     3. A signal wakes the thread in ``_stop_on_signal``, which drains the instances.
     4. That thread restores uWSGI's handler for SIGHUP, and sends SIGHUP to the main thread.
-
-    Attributes:
-        _python_handler: The address of Python's C handler, which writes to the wakeup descriptor.
-        _graceful_handler: The address of uWSGI's C handler for SIGHUP, or 0 until step 2.
     """
 
     def __init__(self) -> None:
         self._numbers: tuple[int, ...] = ()
+        # The address of Python's C handler, which writes to the wakeup descriptor.
         self._python_handler = 0
-        self._graceful_handler = 0
+        self._graceful_handler = 0  # The address of uWSGI's handler for SIGHUP, or 0 until step 2.
         self._main_thread = 0
         self._is_drained = False
         self._lock = OsLock()
@@ -223,7 +220,6 @@ class _StopSignals:
 
     @property
     def _is_loading(self) -> bool:
-        """Whether the worker is still loading the application."""
         return not self._graceful_handler
 
     def _exit_if_loading(self, _number: int, _frame: object) -> None:

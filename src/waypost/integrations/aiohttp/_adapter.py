@@ -31,10 +31,7 @@ from waypost._base.protocol.calls.destinations import Destination
 from waypost._base.protocol.schemes import TLS_SCHEMES
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.outcome import Outcome
-from waypost._client.calls.balancer import (
-    Balancer,
-    router_of,
-)
+from waypost._client.calls.balancer import Balancer, router_of
 from waypost._client.calls.call import AsyncCall
 from waypost._client.calls.chosen_proxy import is_chosen
 from waypost._client.calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_websocket
@@ -314,7 +311,10 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
                 sending = self._await_within_limit(sending, attempt)
             response = await sending
         except aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError:
-            _note_lost_connection(attempt)
+            # Remember a server that seems to close its connections after chunked responses. This
+            # attempt has had no response, so the state describes the connection's previous one.
+            if attempt.connection_state is not None and attempt.connection_state.was_chunked:
+                attempt.group.reuse.note_closed()
             raise
         finally:
             request.waypost_attempt = None
@@ -416,11 +416,3 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
-
-
-def _note_lost_connection(attempt: Attempt) -> None:
-    """Remember a server that seems to close its connections after chunked responses."""
-    # This attempt has had no response, so the state describes the connection's previous one.
-    state = attempt.connection_state
-    if state is not None and state.was_chunked:
-        attempt.group.reuse.note_closed()

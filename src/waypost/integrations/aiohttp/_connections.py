@@ -34,19 +34,13 @@ from waypost.model import Instance
 
 
 class ConnectionGroup:
-    """The connections in aiohttp's pool whose latest request went to one instance.
-
-    Attributes:
-        origin: The URL with the instance's address, to which aiohttp connects.
-        target: The value of the ``TARGET_HEADER`` for the instance.
-        reuse: What is known about the server's handling of idle connections.
-    """
+    """The connections in aiohttp's pool whose latest request went to one instance."""
 
     def __init__(self, instance: Instance, destination: Destination) -> None:
         self.destination = destination
         scheme = "https" if destination.uses_tls else "http"
         self.origin = URL(f"{scheme}://{Address(destination.host, destination.port)}", encoded=True)
-        self.target = target_of(instance.service, instance.host, instance.port)
+        self.target = target_of(instance.service, instance.host, instance.port)  # `TARGET_HEADER`
         self.reuse = reuse_of(destination.host, destination.port)
         self.is_closed = False
         self.connections: dict[Any, Connection] = {}  # The latest one of each protocol.

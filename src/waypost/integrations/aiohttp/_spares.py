@@ -15,12 +15,7 @@ import aiohappyeyeballs
 import aiohttp
 
 from waypost._client.calls.mutual_tls import MutualTls
-from waypost._client.consumer.spares import (
-    RECORD_BYTES,
-    Spares,
-    TlsConnection,
-    frames_of,
-)
+from waypost._client.consumer.spares import RECORD_BYTES, Spares, TlsConnection, frames_of
 
 _FULL_BYTES: Final = 64 << 10  # With more unsent output, the protocol must pause, as in asyncio.
 # After this many reads of one frame, the loop's other connections get a turn.

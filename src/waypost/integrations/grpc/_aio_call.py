@@ -167,11 +167,6 @@ class DeferredCall:
        - Otherwise in a new task, which is then ``_runner``.
 
     3. Done: ``_outcome`` has a result or an error, or is canceled.
-
-    Attributes:
-        _work: The coroutine that carries out the RPC.
-        _outcome: The result of ``_work``. For a unary call, that is gRPC's call object and the
-            response.
     """
 
     def __init__(
@@ -187,6 +182,7 @@ class DeferredCall:
         loop = asyncio.get_running_loop()
         self._work = _run_rpc(method, request, self._deadline_s, options, perform)
         self._runner: asyncio.Task[Any] | None = None
+        # For a unary call, the result is gRPC's call object and the response.
         self._outcome: asyncio.Future[Any] = loop.create_future()
         self._scheduled_start = loop.call_soon(self._run_in_new_task)
 

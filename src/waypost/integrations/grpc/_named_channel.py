@@ -86,13 +86,9 @@ class NamedChannel:
     ``orders.waypost``  ``orders``       ``orders.waypost``  ``orders.waypost``
     ==================  ===============  ==================  ==========================
 
-    Attributes:
-        name: The name of the service, without a domain such as ".waypost".
-        host: The key under which the router finds the service. Its suffix tells the router that it
-            cannot be an ordinary host.
-        _authority: The name as a valid host name, which is the default name for TLS.
-        subs: The subchannels of the instances.
-        method_classes: The class of the callable for each kind of method. A subclass sets it.
+    ``name`` is that of the service. ``host`` is the key under which the router finds the service,
+    and its suffix tells the router that it cannot be an ordinary host. ``_authority`` is a valid
+    host name, and the default name for TLS.
     """
 
     def __init__(
@@ -126,7 +122,7 @@ class NamedChannel:
         self._sub_keywords = more
 
         self.subs = InstancePools(self._open_sub_channel)
-        self.method_classes: dict[str, Callable[..., Any]]
+        self.method_classes: dict[str, Callable[..., Any]]  # By kind. A subclass sets it.
 
     def _open_sub_channel(self, instance: Instance, to: Destination) -> SubChannel:
         """Open a subchannel. The user's options replace ``defaults``, but not ``overrides``."""

@@ -258,13 +258,10 @@ class Rejecter(grpc.GenericRpcHandler):
 
     As a server's last handler, it only sees calls to unknown methods. gRPC has no way to put a
     handler in front of the servicers, so an interceptor must consult it for the other calls.
-
-    Attributes:
-        name: The name of the server's own service, or "" until the server is started.
     """
 
     def __init__(self, *, is_async: bool) -> None:
-        self.name = ""
+        self.name = ""  # Of the server's own service, or "" until the server is started.
         self._is_async = is_async
 
     def service(self, handler_call_details: Any) -> Any:

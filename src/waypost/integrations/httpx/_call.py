@@ -57,21 +57,17 @@ def timeouts_of_attempt(
 
 
 class _HttpxCall(BalancedCall[Any]):
-    """The part of a call that is the same for blocking and async clients.
-
-    Attributes:
-        module: The library that has made the request, httpx or httpx2.
-        timeouts: The caller's own timeouts, by phase.
-    """
+    """The part of a call that is the same for blocking and async clients."""
 
     status_field = "status_code"
 
     def __init__(self, shared: TransportState, route: Route, request: Any) -> None:
         self.shared = shared
         self.request = request
-        self.module = shared.library.module
+        self.module = shared.library.module  # httpx or httpx2
 
         self.needs_tls = request.url.scheme in TLS_SCHEMES
+        # The caller's own timeouts, by phase.
         self.timeouts: dict[str, float | None] = request.extensions.get("timeout") or {}
         self.read_timeout_s = self.timeouts.get("read")
         timeout_s = timeout_of_call(self.timeouts.get("connect"), self.read_timeout_s)

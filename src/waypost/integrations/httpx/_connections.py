@@ -44,11 +44,6 @@ _BLAME_REUSE_S: Final = 1.0
 # sets it for `_AsyncResolvingBackend`, which does not get the request.
 lookup_limit_s: Final = ContextVar[float | None]("lookup_limit_s", default=None)
 
-# The consequence that a warning names if the library's network backend cannot be replaced.
-_WITHOUT_BACKEND: Final = (
-    "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
-)
-
 
 def _record_response_time(response: Any) -> Any:
     """Record the time of a response on its connection, and return the response."""
@@ -148,14 +143,6 @@ class InstanceTransport:
     """A wrapper around the library's transport that connects it to one instance.
 
     The calls in ``_call`` use the attributes to prepare each request, and then send it here.
-
-    Attributes:
-        destination: The instance's address and name.
-        needs_address_in_url: Whether each request's URL must have the instance's host and port.
-            That is the fallback if the network backend could not be replaced.
-        target: The value of the header that tells the server which instance a request is meant for.
-        needs_lookup: Whether the instance's host is a DNS name instead of an IP address.
-        chunked_responses: Detects a server that closes its connections after chunked responses.
     """
 
     def __init__(
@@ -168,7 +155,7 @@ class InstanceTransport:
         self.destination = destination
         host = destination.host
         port = destination.port
-        self.target = target_of(instance.service, host, instance.port)
+        self.target = target_of(instance.service, host, instance.port)  # For `TARGET_HEADER`.
         self.needs_lookup = not is_ip_address(host)
         self.chunked_responses = ChunkedResponses(module, reuse_of(host, port))
         is_async = isinstance(transport, module.AsyncBaseTransport)
@@ -182,8 +169,11 @@ class InstanceTransport:
                 backend = resolving_first(backend, httpcore)
             return _RedirectedBackend(backend, host, port)
 
-        is_wrapped = wrap_network_backend(module, transport, wrap, _WITHOUT_BACKEND)
-        self.needs_address_in_url = not is_wrapped
+        consequence = (
+            "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
+        )
+        # Without the wrapper, each request's URL must have the instance's host and port.
+        self.needs_address_in_url = not wrap_network_backend(module, transport, wrap, consequence)
 
     def handle_request(self, request: Any, endpoint: TrackedEndpoint | None) -> Any:
         """Send a request with a blocking transport.

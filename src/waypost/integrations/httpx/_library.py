@@ -113,17 +113,10 @@ class _NoBody:
 
 
 class HttpxLibrary:
-    """The ``httpx`` or ``httpx2`` module, together with subclasses of its URL and stream types.
-
-    Attributes:
-        module: The library.
-        url_class: A URL class whose host, port and scheme can be assigned.
-        body_class: A wrapper for a response's stream, which tells the call when the body ends.
-        no_body: The stream that all requests without a body share.
-    """
+    """The ``httpx`` or ``httpx2`` module, together with subclasses of its URL and stream types."""
 
     def __init__(self, module: Any) -> None:
         self.module = module
         self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
         self.body_class: Any = as_stream_of(module, _FollowedStream)
-        self.no_body: Any = as_stream_of(module, _NoBody)()
+        self.no_body: Any = as_stream_of(module, _NoBody)()  # All such requests share it.

@@ -2,10 +2,7 @@
 
 import httpx
 
-from waypost.integrations.httpx._transports import (
-    AsyncHttpxTransport,
-    SyncHttpxTransport,
-)
+from waypost.integrations.httpx._transports import AsyncHttpxTransport, SyncHttpxTransport
 
 
 class Transport(SyncHttpxTransport, httpx.BaseTransport, library=httpx):

@@ -69,13 +69,7 @@ class TransportOptions(TypedDict, total=False):
 
 
 class _AnyTransport:
-    """The part that the blocking and the async transport share.
-
-    Attributes:
-        _options: The options for the library's transports, with one shared SSL context.
-        _direct: The transport for hosts that are not services and need no proxy.
-        _twins: The twins that requests have needed so far, by class.
-    """
+    """The part that the blocking and the async transport share."""
 
     _library: ClassVar[HttpxLibrary]
     _class_prefix: ClassVar[str]  # Of the library's class names, either "" or "Async".
@@ -122,7 +116,7 @@ class _AnyTransport:
 
         make = self._make_transport or getattr(module, f"{self._class_prefix}HTTPTransport")
         without_proxy = self._options | {"proxy": None}
-        self._direct = make(**without_proxy)
+        self._direct = make(**without_proxy)  # For hosts that are not services and need no proxy.
 
         def connect(instance: Instance, destination: Destination) -> InstanceTransport:
             pool_options = without_proxy | {"verify": destination.mutual_tls or context}

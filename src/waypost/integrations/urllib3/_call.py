@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from math import inf
 from threading import get_ident
 from types import NoneType
-from typing import Any, Final, cast
+from typing import Any, Final
 
 import msgspec
 from urllib3 import HTTPConnectionPool, HTTPResponse, Retry, Timeout, exceptions
@@ -69,20 +69,6 @@ def _is_unsent(error: object, call_id: int) -> bool:
     if getattr(error, _UNSENT, None) == call_id:
         return True
     return any(_is_unsent(inner, call_id) for inner in (error.__cause__, *error.args))
-
-
-def is_open(response: object) -> bool:
-    return type(response) is HTTPResponse and not response.isclosed()
-
-
-def follow(response: HTTPResponse, body: OpenBody) -> None:
-    """Make a response report its reads and its end to ``body``.
-
-    urllib3 has no hook for this. Wrapping the methods of the object would create a reference cycle,
-    which keeps a dropped response open, so this function changes the object's class instead.
-    """
-    response.__class__ = _FollowedResponse
-    cast("_FollowedResponse", response).open_body = body
 
 
 class _FollowedResponse(HTTPResponse):
@@ -216,10 +202,18 @@ class Urllib3Call[R](SyncCall[R]):
         return error
 
     def has_open_body(self, response: R) -> bool:
-        return is_open(self.raw(response))
+        raw = self.raw(response)
+        return type(raw) is HTTPResponse and not raw.isclosed()
 
     def follow(self, response: R, body: OpenBody) -> None:
-        follow(self.raw(response), body)
+        """Make a response report its reads and its end to ``body``.
+
+        urllib3 has no hook for this. Wrapping the object's methods would create a reference cycle,
+        which keeps a dropped response open, so this method changes the object's class instead.
+        """
+        raw = self.raw(response)
+        raw.__class__ = _FollowedResponse
+        raw.open_body = body
 
     def prepare(self, endpoint: TrackedEndpoint) -> Any:
         """Set up the next attempt, and return the ``timeout`` argument for the library.

@@ -150,11 +150,7 @@ class HTTPSConnectionPool(RedirectedPool, urllib3.HTTPSConnectionPool):
 
 
 class InstanceManager(urllib3.PoolManager):
-    """The pools of one instance, which connect to that instance for any URL.
-
-    Attributes:
-        host_header: The ``Host`` to add to requests, or "" if urllib3 derives the right one.
-    """
+    """The pools of one instance, which connect to that instance for any URL."""
 
     def __init__(self, destination: Destination, defaults: dict[str, Any]) -> None:
         super().__init__()
@@ -171,7 +167,7 @@ class InstanceManager(urllib3.PoolManager):
         # If the pool classes could not be replaced, the pools get the instance's address as their
         # host instead. urllib3 would derive the wrong ``Host`` header from that address.
         derives_right_host = self._redirects_sockets and not destination.is_renamed
-        self.host_header = "" if derives_right_host else destination.authority
+        self.host_header = "" if derives_right_host else destination.authority  # To add, if any.
         # The latest lookup and its pool, cached because a lookup takes 3% of a call's CPU time.
         self._latest: tuple[object, Any] = None, None
 
