@@ -68,15 +68,6 @@ RETRY_S: Final = 0.2  # Between requests to a peer. A longer wait would slow the
 # so it produces no warning.
 _LOG_EVERY_S: Final = 5.0
 
-_OTHER_SECRET: Final = (
-    "That node has a different cluster secret. Create the secret only once, and give every node a "
-    "copy of it with --secret-file."
-)
-_WAITING_WITHOUT_DETAILS: Final = (
-    "It is waiting for other nodes. To see which ones, run 'waypost status --secret-file FILE' or "
-    "read its log."
-)
-
 
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
     """The settings of a new node that has not joined or bootstrapped a cluster yet."""
@@ -136,12 +127,6 @@ class _Candidate(NamedTuple):
 
 
 class _ClusterSearch:
-    """The state of a new node while it polls its peers to find or bootstrap a cluster.
-
-    The search ends in one of two ways: a peer reports a cluster (``_join``), or all peers report
-    none and this node creates it (``bootstrap_if_complete``). Both set the future ``outcome``.
-    """
-
     def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
         self.node = node
         self.keys = keys
@@ -178,12 +163,15 @@ class _ClusterSearch:
     def _note_failure(self, address: str, error: Exception) -> None:
         """Record why a request failed, and forget the earlier response from that address."""
         if isinstance(error, ssl.SSLCertVerificationError):
-            self._problems[address] = _OTHER_SECRET
+            self._problems[address] = (
+                "That node has a different cluster secret. Create the secret only once, and give "
+                "every node a copy of it with --secret-file."
+            )
         else:
             self._problems[address] = str(error) or "no response"
 
         for name in list(self._without_cluster):
-            if self._address_of(name) == address:
+            if self.node.members[name] == address:
                 del self._without_cluster[name]
 
     async def keep_logging(self) -> None:
@@ -210,9 +198,6 @@ class _ClusterSearch:
     def _known_names(self) -> set[str]:
         return {self.node.name, *self._without_cluster}
 
-    def _address_of(self, name: str) -> str:
-        return self.node.members.get(name, "")
-
     def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
         """Join the peer's cluster, or record that the peer at ``address`` has none."""
         if self.outcome.done():
@@ -224,10 +209,7 @@ class _ClusterSearch:
         if not self.node.members:  # With --join, this node only waits for an existing cluster.
             return
 
-        is_expected_peer = (
-            response.name != self.node.name and self._address_of(response.name) == address
-        )
-        if not is_expected_peer:
+        if response.name == self.node.name or self.node.members.get(response.name) != address:
             self._problems[address] = (
                 f"The node at this address is named {response.name!r}. Check the names in "
                 "--cluster."
@@ -300,7 +282,6 @@ class _ClusterSearch:
         )
 
     def _store_and_finish(self, cluster: BootstrapResult) -> None:
-        """Store the cluster on disk, and end the search with that cluster or with the error."""
         try:
             self._commit(cluster)
         except Exception as error:  # noqa: BLE001 - re-raised by find_cluster()
@@ -311,11 +292,13 @@ class _ClusterSearch:
     def respond(self, transport: asyncio.BaseTransport, kind: int, body: bytes) -> bytes:
         """Return the response to a peer's bootstrap request, and reject all other requests."""
         if kind != BOOTSTRAP:
-            why = (
-                self.waiting_message
-                if self._may_see_peers(kind, body)
-                else _WAITING_WITHOUT_DETAILS
-            )
+            if self._may_see_peers(kind, body):
+                why = self.waiting_message
+            else:
+                why = (
+                    "It is waiting for other nodes. To see which ones, run 'waypost status "
+                    "--secret-file FILE' or read its log."
+                )
             raise Unavailable(f"This node has no cluster yet. {why}")
         require_secret(peer_credentials(transport), self.keys.fingerprint)
         return peer_frames.encode(self._response_to(peer_frames.decode_bootstrap_request(body)))
@@ -343,7 +326,16 @@ class _ClusterSearch:
         outcome = self.outcome
         has_cluster = outcome.done() and not outcome.cancelled() and outcome.exception() is None
         if has_cluster:
-            return _response_for(node.nid, node.name, outcome.result())
+            result = outcome.result()
+            return BootstrapResponse(
+                PEER_VERSION,
+                node.nid,
+                node.name,
+                cluster=result.cluster,
+                epoch=encode_epoch(result.epoch),
+                released=result.released,
+                bootstraps_secured=result.bootstraps_secured,
+            )
         return BootstrapResponse(
             PEER_VERSION,
             node.nid,
@@ -351,19 +343,6 @@ class _ClusterSearch:
             max_cluster_version=NEWEST,
             bootstraps_secured=node.must_be_secured,
         )
-
-
-def _response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
-    epoch = encode_epoch(cluster.epoch)
-    return BootstrapResponse(
-        version=PEER_VERSION,
-        nid=nid,
-        name=name,
-        cluster=cluster.cluster,
-        epoch=epoch,
-        released=cluster.released,
-        bootstraps_secured=cluster.bootstraps_secured,
-    )
 
 
 async def send_request(
@@ -393,9 +372,7 @@ async def redeem_invite(address: Address, fingerprint: str, invited: Invited) ->
 
 class _SingleRequestConnection(asyncio.Protocol):
     def __init__(self) -> None:
-        # The received data. An empty chunk means that the connection has closed.
-        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
-
+        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()  # b"" once the connection has closed.
         self._transport: asyncio.Transport | None = None
 
     async def send_request[T](self, request_frame: bytes, decode: Callable[[bytes], T]) -> T:
@@ -429,14 +406,13 @@ class _SingleRequestConnection(asyncio.Protocol):
 
 
 class StartupConnection(asyncio.Protocol):
-    """Handles an incoming connection from a peer or client before this node has a cluster."""
+    """Handles an incoming connection from a peer or client before this node has a cluster.
+
+    ``respond`` receives the transport and a request's frame kind and body. It returns the body of
+    the response, or raises a ``WaypostError``, which is sent to the other side.
+    """
 
     def __init__(self, respond: Callable[[asyncio.BaseTransport, int, bytes], bytes]) -> None:
-        """Create the handler.
-
-        ``respond`` receives the transport and a request's frame kind and body. It returns the body
-        of the response, or raises a ``WaypostError``, which is sent to the other side.
-        """
         self._respond = respond
         self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
         self._transport: asyncio.Transport

@@ -20,13 +20,11 @@ from collections.abc import Callable, Container, Iterable
 from itertools import accumulate
 from typing import Final, NamedTuple
 
+from waypost._base.os.rng import random
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
-from waypost._server.transport.peer_frames import (
-    CLIENTS,
-    PeerHello,
-)
+from waypost._server.transport.peer_frames import CLIENTS, PeerHello
 from waypost._server.transport.peers import Peers
 
 log = logging.getLogger("waypost.cluster")
@@ -113,8 +111,7 @@ class ClientRebalance:
 
         is_quiet = now_ns - self._quiet_since_ns >= QUIET_NS
         is_under_way = self._pace > 0
-        should_move = is_under_way or is_uneven
-        if not is_quiet or surplus <= 0 or not should_move:
+        if not is_quiet or surplus <= 0 or not (is_under_way or is_uneven):
             self._pace = 0
             return []
 
@@ -141,10 +138,8 @@ class ClientRebalance:
         A peer that clients cannot reach stays empty. Always picking the emptiest peer would
         therefore keep the clients from moving to any other peer.
         """
-        lacking = [max(0.0, share - count) for count in peers.values()]
-        bounds = list(accumulate(lacking))
-        drawn = self._random() * bounds[-1]
-        return list(peers)[bisect(bounds, drawn)]
+        bounds = list(accumulate(max(0.0, share - count) for count in peers.values()))
+        return list(peers)[bisect(bounds, self._random() * bounds[-1])]
 
 
 class ReadyLearner(NamedTuple):
@@ -184,14 +179,7 @@ class Learners:
 
 
 class ClientCounts:
-    def __init__(
-        self,
-        me: PeerHello,
-        node: Node,
-        engine: MemberEngine,
-        peers: Peers,
-        random: Callable[[], float],
-    ) -> None:
+    def __init__(self, me: PeerHello, node: Node, engine: MemberEngine, peers: Peers) -> None:
         self._me = me
         self._node = node
         self._engine = engine
@@ -221,14 +209,12 @@ class ClientCounts:
             self._peers.send(hello.nid, CLIENTS, body)
 
     def _update_learner(self, hello: PeerHello, clients: int | None) -> None:
-        """Record a learner with a client count as ready. Forget a stopped node or a member."""
         if clients is None or hello.nid in self._engine.members:
             self._learners.stopped(hello.name)
         else:
             self._learners.ready(hello, self._clock())
 
     def take(self, hello: PeerHello, clients: int | None) -> None:
-        """Handle a peer's client count, which is None if the peer has stopped."""
         self._update_learner(hello, clients)
         if clients is not None:
             self._node.liveness.on_peer_serving(self._clock())
@@ -259,9 +245,7 @@ class ClientCounts:
 
         near = list[PeerHello]()
         for hello in (self._me, *self._peers.present):
-            round_trip_ns = round_trips_ns.get(hello.nid)
-            has_short_round_trip = round_trip_ns is not None and round_trip_ns < NEAR_NS
-            is_near = hello is self._me or has_short_round_trip
+            is_near = hello is self._me or round_trips_ns.get(hello.nid, math.inf) < NEAR_NS
             if is_near and hello.nid not in members:
                 near.append(hello)
         return self._learners.offered(near, self._clock())

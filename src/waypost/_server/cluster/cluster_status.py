@@ -3,11 +3,7 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from waypost._base.protocol.native.admin_wire import (
-    UNREACHABLE,
-    ClusterState,
-    MemberView,
-)
+from waypost._base.protocol.native.admin_wire import UNREACHABLE, ClusterState, MemberView
 from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.core.epoch import Peer
 from waypost._consensus.epochs.member import MemberStatus
@@ -67,8 +63,6 @@ class ClusterStatus:
             for nid, peer in (members | learners).items()
         ]
         for hello, silent_ns in self._lost_learners():
-            silent_ms = max(1, silent_ns // 1_000_000)
-            admitted_by = self._trusted_nodes.admitted_by(hello.nid)
             views.append(
                 MemberView(
                     hello.name,
@@ -77,8 +71,8 @@ class ClusterStatus:
                     role="away",
                     votes=False,
                     held=0,
-                    last_contact_ms=silent_ms,
-                    admitted_by=admitted_by,
+                    last_contact_ms=max(1, silent_ns // 1_000_000),
+                    admitted_by=self._trusted_nodes.admitted_by(hello.nid),
                 )
             )
 

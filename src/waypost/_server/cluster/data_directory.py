@@ -38,7 +38,8 @@ IDENTITY: Final = "identity.json"
 FORMAT: Final = 3  # Lower numbers belong to builds that were never released.
 _CHECKSUM: Final = re.compile(rb',"checksum":(\d{1,10})}\Z')
 
-_LOG_AND_SNAPSHOTS: Final = ("wal-*.log", "snap-*.snap")
+_SEGMENTS: Final = "wal-*.log"
+_LOG_AND_SNAPSHOTS: Final = (_SEGMENTS, "snap-*.snap")
 _FILES: Final = (
     *_LOG_AND_SNAPSHOTS,
     "wal-*.tmp",
@@ -52,7 +53,6 @@ _FOLDER_FILES: Final = {
     AUDIT: ("*.jsonl",),
     f"{AUDIT}/access": ("*.jsonl",),
 }
-_NO_FILE_TYPE: Final = 0  # A file mode that is neither a directory nor a regular file.
 
 # The errors of a link that leads nowhere. Any other error of `stat` may pass by itself.
 _BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG
@@ -61,7 +61,6 @@ _BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMET
 _SEARCHED_MAX: Final = 10_000
 
 CHECK_EVERY_S: Final = 1.0  # Each check wakes a thread, which is costly for an idle node.
-_SEGMENTS: Final = "wal-*.log"
 _MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 
 
@@ -139,7 +138,7 @@ def write_identity(disk: Disk, identity: DirectoryIdentity) -> None:
     """Write the identity file atomically and sync it to disk."""
     temporary = f"{IDENTITY}.tmp"
     if temporary in disk.names():
-        disk.unlink(temporary)  # Remove the temporary file left over from an interrupted write.
+        disk.unlink(temporary)  # Left over from an interrupted write.
 
     file = disk.create(temporary, 0)
     fields = msgspec.json.encode(identity).removesuffix(b"}")
@@ -228,14 +227,14 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
     except FileNotFoundError:
         if not path.is_symlink():
             return  # A node that is still running here has deleted the file.
-        mode = _NO_FILE_TYPE  # The link is broken.
+        mode = 0  # The link is broken, so it has no file type.
     except OSError as error:
         if error.errno not in _BAD_LINK_ERRORS:
             raise StorageFailed(
                 f"Cannot examine {path} ({error.strerror}). Check the disk and the free memory, "
                 "and restart the node."
             ) from error
-        mode = _NO_FILE_TYPE
+        mode = 0
 
     has_right_type = stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)
     if not has_right_type:
@@ -295,10 +294,10 @@ class WatchedDisk(RealDisk):
         # A name is added after its file appears and removed before its file disappears, so the
         # checking thread needs no lock.
         self._segments = {name for name in self.names() if fnmatch(name, _SEGMENTS)}
-        # Some file systems keep an inode number only while the file is open, so only the segment
-        # that is being written is also compared by inode.
 
-        # The name and inode number of the newest segment. The name is "" until one is created.
+        # The name and inode number of the segment that is being written, or "" until one is
+        # created. Only this one is also compared by inode, because some file systems keep an inode
+        # number only while the file is open.
         self._active: tuple[str, int] = "", 0
 
     def rename(self, old: str, new: str) -> None:

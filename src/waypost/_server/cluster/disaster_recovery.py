@@ -55,7 +55,7 @@ class Survivor(msgspec.Struct, frozen=True):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """A recovery plan, which describes the new cluster membership and the affected directories."""
+    """A plan, which ``force`` carries out."""
 
     survivors: list[Survivor]
     epoch: Epoch
@@ -217,8 +217,7 @@ def _log_position(inspection: Inspection) -> tuple[int, Ballot, Index]:
     """Return the epoch number and the end of the log, which sort the newest log last."""
     boot = inspection.boot
     number = 0 if boot.epoch is None else boot.epoch.number
-    ballot, last = end_of_log(boot)
-    return number, ballot, last
+    return number, *end_of_log(boot)
 
 
 def _newest_epoch_number(inspection: Inspection) -> int:
@@ -272,14 +271,15 @@ def _survivor(inspection: Inspection, best: Inspection, last: Index) -> Survivor
     name = f"{inspection.node:08x}" if peer is None else peer.name
     dropped = max(inspection.directory.last - _last_common_index(inspection, best, last), 0)
 
+    is_best = inspection is best
+    has_retained_log = is_best or _fingerprint_at(inspection, last) == _fingerprint_at(best, last)
+
     why = ""
     if peer is None:
         why = "This node was not a voting member."
     elif inspection.directory.unreadable or inspection.directory.is_suspect:
         why = "Part of this directory cannot be read."
-    elif inspection is not best and _fingerprint_at(inspection, last) != _fingerprint_at(
-        best, last
-    ):
+    elif not has_retained_log:
         why = f"This node does not have the log up to entry {last}."
     if why:
         why += " Empty the directory and start the node with --join."

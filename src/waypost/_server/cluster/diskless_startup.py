@@ -1,24 +1,16 @@
-"""Start a diskless node.
-
-The etcd modules are imported inside the functions, so that only a node that uses etcd loads them.
-"""
+"""Start a diskless node, which stores its data in etcd."""
 
 import contextlib
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from waypost._base.os.rng import random
 from waypost._base.protocol.versions import V1
 from waypost._consensus.core.contract import Boot
 from waypost._consensus.core.epoch import Epoch
 from waypost._server.catalog.state import Catalog
-from waypost._server.cluster.data_directory import (
-    generate_nid,
-)
-from waypost._server.cluster.engine_factory import (
-    create_engine,
-)
+from waypost._server.cluster.data_directory import generate_nid
+from waypost._server.cluster.engine_factory import create_engine
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.peer_nodes import Cluster, own_hello
 from waypost._server.engine.etcd.epoch_connection import EtcdLogs
@@ -52,15 +44,14 @@ class _Registry(NamedTuple):
 
 async def open_diskless_node(
     config: NodeConfig,
-    clock: Callable[[], int],
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
     shut_out: tuple[str, ...],
 ) -> Node:
-    """Start a diskless node that stores its data in etcd.
+    """Start the node.
 
-    ``new_node`` creates the node from the cluster id that clients see and a catalog. ``shut_out``
-    has the identities, addresses and commands whose writes the node refuses.
+    ``new_node`` creates it from the cluster id that clients see and a catalog. ``shut_out`` has the
+    identities, addresses and commands whose writes the node refuses.
     """
     registry = await _find_registry(config, shut_out)
     epoch = registry.epoch
@@ -70,16 +61,14 @@ async def open_diskless_node(
     # The node has two ids. Its peers know it by a random one, which distinguishes it from an
     # earlier process with this name. Its engine borrows the id of a member of the epoch, because
     # an epoch does not list diskless nodes.
-    own_nid = generate_nid()
     borrowed_nid = min(epoch.members)
-    hello = own_hello(config, node, registry.peer_cluster_id, own_nid, has_disk=False)
+    hello = own_hello(config, node, registry.peer_cluster_id, generate_nid(), has_disk=False)
     external_logs = EtcdLogs(Participant(borrowed_nid, node, hello), config.etcd, config.settings)
     engine = create_engine(
         config,
         Boot(epoch=epoch),
         me=borrowed_nid,
         lineage=epoch.lineage,
-        applied=0,
         storage=None,
         node=node,
         external_logs=external_logs,
@@ -96,11 +85,21 @@ async def open_diskless_node(
         addresses={},
         external_logs=external_logs,
         on_claim=None,
-        clock=clock,
-        random=random,
     )
 
-    _start_serving(config, node, engine, peers, external_logs)
+    node.on_new_access.append(partial(_stop_without_secret, node, engine))
+    engine.start()
+    external_logs.attach(engine)  # A log in etcd delivers entries only to a running engine.
+
+    # Every instance, session and identity takes a serial number. A node secures the registry by
+    # itself only if the registry has never had any of them.
+    is_unused = node.catalog.serial == 0
+    node.start(
+        engine,
+        peers,
+        waits_until_secured=config.must_be_secured,
+        bootstraps_secured=config.must_be_secured and is_unused,
+    )
 
     if is_new:  # Otherwise, an older node may be running.
         InitialVersion(node, registry.initial_version).start()
@@ -128,29 +127,6 @@ async def _replay_log(node: Node, engine: MemberEngine, external_logs: EtcdLogs)
         await engine.stop()
         raise
     return is_new
-
-
-def _start_serving(
-    config: NodeConfig,
-    node: Node,
-    engine: MemberEngine,
-    peers: Cluster,
-    external_logs: EtcdLogs,
-) -> None:
-    """Start the engine, then the delivery of new log entries to it, and then the node."""
-    node.on_new_access.append(partial(_stop_without_secret, node, engine))
-    engine.start()
-    external_logs.attach(engine)
-
-    # Every instance, session and identity takes a serial number. A node secures the registry by
-    # itself only if the registry has never had any of them.
-    is_unused = node.catalog.serial == 0
-    node.start(
-        engine,
-        peers,
-        waits_until_secured=config.must_be_secured,
-        bootstraps_secured=config.must_be_secured and is_unused,
-    )
 
 
 async def _find_registry(config: NodeConfig, shut_out: tuple[str, ...]) -> _Registry:

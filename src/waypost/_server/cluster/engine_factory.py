@@ -10,7 +10,6 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.paxos import PaxosCore
 from waypost._consensus.core.raft import RaftCore
 from waypost._consensus.core.replicated import ReplicatedCore
-from waypost._consensus.core.settings import Settings
 from waypost._consensus.core.solo import SoloCore
 from waypost._consensus.epochs.member import Member
 from waypost._server.cluster.node_config import NodeConfig
@@ -23,7 +22,6 @@ from waypost.errors import Invalid
 
 ALONE: Final = "local"  # The engine of a node without peers.
 ETCD: Final = "etcd"
-_NID_IN_MEMORY: Final = 1
 REPLICATED: Final[dict[str, type[ReplicatedCore]]] = {"raft": RaftCore, "paxos": PaxosCore}
 
 
@@ -33,7 +31,6 @@ def create_engine(
     *,
     me: int,
     lineage: int,
-    applied: int,
     storage: Storage | None,
     node: Node,
     external_logs: EtcdLogs | None,
@@ -41,41 +38,51 @@ def create_engine(
 ) -> MemberEngine:
     """Create the engine of the node with the id ``me``, without starting it.
 
-    ``applied`` is the index of the last entry that the node's catalog already contains. ``storage``
-    is None without a data directory, and ``external_logs`` is None if the node cannot use etcd.
+    The node's catalog must be that of the snapshot in ``boot``. ``storage`` is None without a data
+    directory, and ``external_logs`` is None if the node cannot use etcd.
     """
-    settings = config.settings
     member_time = MemberTime(node.clock)
 
-    def make(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
+    def make_core(epoch: Epoch, boot: Boot, may_lead_first: bool) -> Core:
         if epoch.engine == ETCD and external_logs is not None:
             return external_logs.make(epoch, boot, member_time.now)
-        return make_core(
+        if epoch.engine == ALONE:
+            return SoloCore(me, boot)
+
+        core_class = REPLICATED.get(epoch.engine)
+        if core_class is None:
+            raise Invalid(
+                f"Epoch {epoch.number} uses the engine {epoch.engine!r}, which this version does "
+                "not support. Upgrade this node.",
+                field="engine",
+            )
+        return core_class(
             me,
             epoch,
             boot,
+            now=member_time.now,
             may_lead_first=may_lead_first,
             may_rest=lambda: node.catalog.version >= V3,
-            now=member_time.now,
-            settings=settings,
+            settings=config.settings,
+            random=random,
         )
 
     member = Member(
         me,
         boot,
         lineage=lineage,
-        applied=applied,
+        applied=boot.snap.index,
         now=member_time.now,
-        make_core=make,
+        make_core=make_core,
         random=random,
-        settings=settings,
+        settings=config.settings,
     )
 
     return MemberEngine(
         member,
         me=me,
         name=config.name,
-        applied=applied,
+        applied=boot.snap.index,
         storage=storage,
         sink=node,
         on_fatal=on_fatal,
@@ -84,50 +91,15 @@ def create_engine(
     )
 
 
-def make_core(
-    me: int,
-    epoch: Epoch,
-    boot: Boot,
-    *,
-    may_lead_first: bool,
-    may_rest: Callable[[], bool],
-    now: int,
-    settings: Settings,
-) -> Core:
-    if epoch.engine == ALONE:
-        return SoloCore(me, boot)
-
-    core_class = REPLICATED.get(epoch.engine)
-    if core_class is None:
-        raise Invalid(
-            f"Epoch {epoch.number} uses the engine {epoch.engine!r}, which this version does not "
-            "support. Upgrade this node.",
-            field="engine",
-        )
-
-    return core_class(
-        me,
-        epoch,
-        boot,
-        now=now,
-        may_lead_first=may_lead_first,
-        may_rest=may_rest,
-        settings=settings,
-        random=random,
-    )
-
-
 def engine_in_memory(node: Node, on_fatal: Callable[[BaseException], None]) -> MemberEngine:
     """Create and start the engine of an in-memory node."""
     lineage = int(node.cluster, 16)
-    boot = Boot(epoch=single_node_epoch(lineage, _NID_IN_MEMORY, node.name))
-    config = NodeConfig(name=node.name)
+    nid = 1
     engine = create_engine(
-        config,
-        boot,
-        me=_NID_IN_MEMORY,
+        NodeConfig(name=node.name),
+        Boot(epoch=single_node_epoch(lineage, nid, node.name)),
+        me=nid,
         lineage=lineage,
-        applied=0,
         storage=None,
         node=node,
         external_logs=None,

@@ -8,7 +8,6 @@ those are committed.
 
 import fnmatch
 from pathlib import Path
-from typing import NamedTuple
 
 import msgspec
 
@@ -44,8 +43,6 @@ class Contents(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
-    """An epoch in a form suitable for display and JSON output."""
-
     lineage: str
     number: int
     engine: str
@@ -54,8 +51,6 @@ class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The metadata of one snapshot file."""
-
     file: str
     bytes: int
     cluster: str
@@ -66,8 +61,6 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
-    """The report on one data directory."""
-
     path: str
     cluster: str
     node: int
@@ -130,7 +123,8 @@ def inspect_directory(path: Path) -> Inspection:
 
     head = _newest_head(disk, logs)
     reports, snapshot_file, newest = _examine_snapshots(disk, snaps)
-    cluster, node = _cluster_and_node_ids(head, newest)
+    writer = head or newest  # Each has the ids of the cluster and the node that wrote it.
+    cluster, node = (0, 0) if writer is None else (writer.cluster, writer.node)
     damage = [report.damage for report in reports if report.damage]
     boot, notes = _read_log(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
@@ -160,7 +154,7 @@ def inspect_directory(path: Path) -> Inspection:
         log_bytes=log_bytes,
         first=boot.snap.index + 1,
         last=last,
-        last_ballot=ballot_text(last_ballot),
+        last_ballot=f"{last_ballot.epoch}.{last_ballot.round}.{last_ballot.node:x}",
         commit=boot.hard.commit,
         unreadable=list(boot.faulty),
         is_suspect=boot.suspect,
@@ -181,10 +175,6 @@ def end_of_log(boot: Boot) -> tuple[Ballot, Index]:
 def is_alone(epoch: Epoch | None) -> bool:
     """Return True if the node has no peers, in which case its whole log is committed."""
     return epoch is None or len(epoch.members) == 1
-
-
-def ballot_text(ballot: Ballot) -> str:
-    return f"{ballot.epoch}.{ballot.round}.{ballot.node:x}"
 
 
 def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalog:
@@ -255,27 +245,16 @@ def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
     return None
 
 
-def _cluster_and_node_ids(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, int]:
-    """Return the ids of the cluster and the node that wrote the files, or zeros if unknown."""
-    if head is not None:
-        return head.cluster, head.node
-    return (0, 0) if newest is None else (newest.cluster, newest.node)
-
-
-class _Snapshots(NamedTuple):
-    reports: list[SnapshotFile]
-    newest_file: str  # The newest intact file, or "" if there is none.
-    newest: SnapshotInfo | None
-
-
-def _examine_snapshots(disk: ReadOnlyDisk, names: list[str]) -> _Snapshots:
-    """Report on the snapshot files, newest first, and select the newest intact one."""
+def _examine_snapshots(
+    disk: ReadOnlyDisk, names: list[str]
+) -> tuple[list[SnapshotFile], str, SnapshotInfo | None]:
+    """Return the reports, newest first, and the name and metadata of the newest intact file."""
     examined = [_examine_snapshot(disk, name) for name in sorted(names, reverse=True)]
     reports = [report for report, _ in examined]
     for report, info in examined:
         if info is not None:
-            return _Snapshots(reports, report.file, info)
-    return _Snapshots(reports, newest_file="", newest=None)
+            return reports, report.file, info
+    return reports, "", None
 
 
 def _examine_snapshot(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:
@@ -285,13 +264,7 @@ def _examine_snapshot(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, Snap
         info = read_snapshot_info(disk, name)
     except CorruptData as error:
         damaged = SnapshotFile(
-            file=name,
-            bytes=size,
-            cluster="",
-            index=0,
-            epoch=None,
-            sha256="",
-            damage=error.message,
+            file=name, bytes=size, cluster="", index=0, epoch=None, sha256="", damage=error.message
         )
         return damaged, None
 

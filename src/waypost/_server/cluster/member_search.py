@@ -35,8 +35,6 @@ POLL_EVERY_S: Final = 1.0
 
 
 class _Move(NamedTuple):
-    """The addresses of a member that was found by the search."""
-
     logged: str  # The address that the log had for the member at that time.
     actual: str
 
@@ -49,12 +47,12 @@ class MemberSearch:
         stored: dict[int, str],
         on_found: Callable[[], None],
     ) -> None:
-        """Create the search. ``stored`` has addresses for members that have none in the log."""
+        """``stored`` has addresses for members that have none in the log."""
         self._engine = engine
         self._peers = peers
         self._stored = stored
         self._on_found = on_found
-        self._moves: dict[int, _Move] = {}  # The members that have been found, by node id.
+        self._moves: dict[int, _Move] = {}  # The members that the search has found, by node id.
 
     def address_of(self, nid: int, logged: str) -> str:
         """Return the address to connect to, for a node whose address in the log is ``logged``."""

@@ -56,7 +56,6 @@ CLUSTER_ENGINE: Final = "raft"  # Replaces "local" when a second node joins.
 PREFLIGHT_S: Final = 12.0
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
-_ETCD_CLUSTER_ID: Final = ETCD  # The key of etcd's cluster id in an epoch's settings.
 
 JOIN_AGAIN_S: Final = 0.5  # Keeps a joining node from flooding the leader with requests.
 
@@ -108,7 +107,9 @@ class Membership:
         """Handle a local client's membership request, forwarding it to the leader if necessary."""
         if request.operation != "status":
             self._require_disk()
-            await poll_until(self._knows_leader, LEADERLESS_S, self._clock)
+            await poll_until(
+                lambda: self._engine.member_status.leader != NO_NODE, LEADERLESS_S, self._clock
+            )
 
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
@@ -125,9 +126,6 @@ class Membership:
         within_s = CHANGE_S + ELECTION_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return admin_wire.decode_cluster_state(body)
-
-    def _knows_leader(self) -> bool:
-        return self._engine.member_status.leader != NO_NODE
 
     def _require_disk(self) -> None:
         if not self._me.has_disk:
@@ -146,9 +144,7 @@ class Membership:
         return wire.encode(await self._perform(request))
 
     async def _perform(self, request: ClusterRequest) -> ClusterState:
-        if request.operation == "status":
-            # Don't acquire the lock, so that the status can be read while a membership change is in
-            # progress.
+        if request.operation == "status":  # It needs no lock, so it can be read during a change.
             return self._status.state()
 
         async with self._one_at_a_time:
@@ -324,7 +320,7 @@ class Membership:
                 "endpoints that refer to the same cluster on every node.",
                 field="etcd",
             )
-        return {**settings, _ETCD_CLUSTER_ID: ids[0]}
+        return {**settings, ETCD: ids[0]}  # The setting has the same name as the engine.
 
     async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         self._require_disk()
@@ -397,18 +393,17 @@ class Membership:
     def _learner(self, name: str) -> PeerHello:
         """Return the connected learner with this name and a disk, or raise ``Invalid``."""
         members = self._engine.member_status.epoch.members
-        candidates = [hello for hello in self._peers.present if hello.name == name]
-        candidates = [hello for hello in candidates if hello.nid not in members and hello.has_disk]
+        for hello in self._peers.present:
+            if hello.name == name and hello.nid not in members and hello.has_disk:
+                return hello
 
-        if not candidates:
-            if any(peer.name == name for peer in members.values()):
-                raise Invalid(f"Node {name!r} is already a member.", field="name")
-            raise Invalid(
-                f"No node named {name!r} is following this cluster. Start it with 'waypost serve "
-                f"--name {name} --data-dir DIR --join {self._me.address}'.",
-                field="name",
-            )
-        return candidates[0]
+        if any(peer.name == name for peer in members.values()):
+            raise Invalid(f"Node {name!r} is already a member.", field="name")
+        raise Invalid(
+            f"No node named {name!r} is following this cluster. Start it with 'waypost serve "
+            f"--name {name} --data-dir DIR --join {self._me.address}'.",
+            field="name",
+        )
 
     # Joining
 

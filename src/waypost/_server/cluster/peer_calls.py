@@ -90,22 +90,14 @@ class PeerCalls:
             del self._waiting[request_id]
 
     def send_oneway(self, nid: int, method: str, body: bytes) -> None:
-        """Call a method without waiting for the response."""
         self._send(nid, CALL, peer_frames.encode(PeerCall(_ONE_WAY, method, body)))
 
-    async def _deliver(self, src: int, method: str, body: bytes) -> bytes:
-        handler = self._handlers.get(method)
-        if handler is None:
-            raise Unavailable(f"This node does not support the peer call {method!r}. Upgrade it.")
-        return await handler(src, body)
-
     def take(self, src: int, kind: int, body: bytes) -> None:
-        """Handle an incoming call, response or error frame."""
         if kind == CALL:
             self._begin(src, peer_frames.decode_call(body))
         elif kind == CALL_RESPONSE:
             response = peer_frames.decode_call_response(body)
-            self._resolve(src, response.request_id, response.body, None)
+            self._resolve(src, response.request_id, response.body)
         elif kind == CALL_FAULT:
             fault = peer_frames.decode_call_fault(body)
             error_class = ERRORS_BY_CODE.get(fault.code, Unavailable)
@@ -113,7 +105,7 @@ class PeerCalls:
                 error: WaypostError = Invalid(fault.message, field=fault.field)
             else:
                 error = error_class(fault.message)
-            self._resolve(src, fault.request_id, b"", error)
+            self._resolve(src, fault.request_id, error)
 
     def lost(self, nid: int) -> None:
         """Fail all pending calls to a node that has disconnected."""
@@ -129,17 +121,17 @@ class PeerCalls:
         for task in self._tasks:
             task.cancel()
 
-    def _resolve(self, src: int, request_id: int, body: bytes, error: WaypostError | None) -> None:
+    def _resolve(self, src: int, request_id: int, result: bytes | WaypostError) -> None:
         waiting = self._waiting.get(request_id)
         if waiting is None:
             return
         nid, future = waiting
         if future.done() or nid != src:
             return
-        if error is None:
-            future.set_result(body)
+        if isinstance(result, WaypostError):
+            future.set_exception(result)
         else:
-            future.set_exception(error)
+            future.set_result(result)
 
     def _begin(self, src: int, call: PeerCall) -> None:
         if self._is_closed:
@@ -160,7 +152,12 @@ class PeerCalls:
 
     async def _respond(self, src: int, call: PeerCall) -> None:
         try:
-            body = await self._deliver(src, call.method, call.body)
+            handler = self._handlers.get(call.method)
+            if handler is None:
+                raise Unavailable(
+                    f"This node does not support the peer call {call.method!r}. Upgrade it."
+                )
+            body = await handler(src, call.body)
         except WaypostError as error:
             await self._send_response(src, CALL_FAULT, _fault(call.request_id, error))
         except Exception:  # The calling node must get a response even after an unexpected error.

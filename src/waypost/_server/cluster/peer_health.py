@@ -181,18 +181,15 @@ class PeerHealth:
 
     def send_report(self, nid: int) -> None:
         writes = self._node.writes
-        engine = self._engine
         cluster_ms = writes.cluster_ms(self._clock()) if writes.cluster_clock.is_running else 0
-        durable = engine.member_status.durable
-        wall_ms = self._node.wall_ms()
         now_ns = self._clock()
 
         report = HealthReport(
-            applied=engine.applied,
-            durable=durable,
+            applied=self._engine.applied,
+            durable=self._engine.member_status.durable,
             unreachable=self._unreachable,
             cluster_ms=cluster_ms,
-            wall_ms=wall_ms,
+            wall_ms=self._node.wall_ms(),
             sent_ns=now_ns,
             echo_ns=self.round_trips.echo_ns(nid, now_ns),
             learners=self._learners_to_introduce(nid),
@@ -211,11 +208,11 @@ class PeerHealth:
 
     def introduced(self) -> dict[int, Peer]:
         """Return the learners that the other members have reported to this node."""
-        learners = dict[int, Peer]()
-        for _, report in self._reports.values():
-            for nid, (name, address) in report.learners.items():
-                learners[nid] = Peer(name, address)
-        return learners
+        return {
+            nid: Peer(name, address)
+            for _, report in self._reports.values()
+            for nid, (name, address) in report.learners.items()
+        }
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
         report = _decode_report(body)
@@ -268,11 +265,11 @@ class PeerHealth:
 
     def _update_targets(self, now_ns: int) -> None:
         """Give each lagging node an index to reach, which stays the same until it is reached."""
-        positions = self._positions()
-        newest = self._newest()
+        applied = (report.applied for _, report in self._reports.values())
+        newest = max((self._engine.member_status.commit, *applied))  # It is known to be committed.
 
         targets = dict[int, _Target]()
-        for nid, index in positions.items():
+        for nid, index in self._positions().items():
             if index >= newest:
                 continue
             target = self._targets.get(nid)
@@ -285,11 +282,6 @@ class PeerHealth:
         before_ns = self._connected_ns.get(nid, now_ns)
         is_up = self._peers.is_up(nid)
         return max(before_ns, self._peers.last_contact_ns(nid)) if is_up else before_ns
-
-    def _newest(self) -> int:
-        """Return the highest index that is known to be committed."""
-        applied = (report.applied for _, report in self._reports.values())
-        return max((self._engine.member_status.commit, *applied))
 
     def reported_positions(self) -> dict[int, int]:
         """Return the index up to which each member has recently reported to have the log."""

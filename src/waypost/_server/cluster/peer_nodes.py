@@ -8,6 +8,7 @@ from collections.abc import Callable, Coroutine, Iterable
 import msgspec
 
 from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.rng import random
 from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState, MemberView
 from waypost._base.protocol.native.provider_wire import Drained
 from waypost._base.protocol.versions import Build
@@ -19,11 +20,7 @@ from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.cluster.peer_calls import (
-    RENEW,
-    RESPONSE_TIMEOUT_S,
-    PeerCalls,
-)
+from waypost._server.cluster.peer_calls import RENEW, RESPONSE_TIMEOUT_S, PeerCalls
 from waypost._server.cluster.peer_drains import PeerDrains
 from waypost._server.cluster.peer_health import PeerHealth
 from waypost._server.cluster.security import ClusterSecurity
@@ -51,12 +48,7 @@ log = logging.getLogger("waypost.cluster")
 
 
 class Cluster:
-    """One node's connections to the rest of its cluster.
-
-    The class implements the ``PeerNodes`` interface, through which the node reaches its peers. It
-    creates one object for each concern, such as membership, health or log replication, and passes
-    requests and incoming frames to the right one.
-    """
+    """One node's connections to the rest of its cluster. Implements ``PeerNodes``."""
 
     are_possible = True  # Whether other nodes can join. False only in `NoPeers`.
 
@@ -70,8 +62,6 @@ class Cluster:
         *,
         external_logs: EtcdLogs,
         on_claim: Callable[[asyncio.BaseTransport, bytes], None] | None,
-        clock: Callable[[], int],
-        random: Callable[[], float],
     ) -> None:
         """Start connecting to the peers.
 
@@ -83,11 +73,12 @@ class Cluster:
         self._engine = engine
         self._addresses = addresses
 
+        clock = node.clock
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
         self.calls = PeerCalls(self.peers.send, self.name_of)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self._health = PeerHealth(node, engine, self.peers, self.calls, self._reconnect)
-        self._client_counts = ClientCounts(me, node, engine, self.peers, random)
+        self._client_counts = ClientCounts(me, node, engine, self.peers)
         self._status = ClusterStatus(
             me,
             engine,
@@ -212,11 +203,6 @@ class Cluster:
         self.calls.serve(method, lambda _, body: on_message(body))
         return _Channel(self, method)
 
-    def broadcast(self, method: str, body: bytes) -> None:
-        """Call a method on all other nodes, without waiting for the responses."""
-        for hello in self.peers.present:
-            self.calls.send_oneway(hello.nid, method, body)
-
     async def handle(self, request: ClusterRequest) -> ClusterState:
         state = await self.membership.handle(request)
         return msgspec.structs.replace(state, unready_reason=self._node.unready_reason)
@@ -242,9 +228,7 @@ class Cluster:
     def serving(self) -> set[str]:
         """The names of the nodes that may have clients, including the unreachable ones."""
         introduced_learners = {peer.name for peer in self._health.introduced().values()}
-        members = self._engine.serving
-        ready_learners = self._client_counts.serving_learners()
-        return members | ready_learners | introduced_learners
+        return self._engine.serving | self._client_counts.serving_learners() | introduced_learners
 
     def learner_addresses(self) -> tuple[str, ...]:
         return self._client_counts.learner_addresses(self._health.round_trips.shortest_ns)
@@ -359,7 +343,7 @@ class Cluster:
             )
 
     def peer_came(self, src: int) -> None:
-        """Notify the engine that messages can now be sent to a peer."""
+        """Handle a peer to which messages can now be sent."""
         self._health.send_report(src)
         self._engine.peer_connected(src)
 
@@ -371,7 +355,7 @@ class Cluster:
             self._replication.lost(src)
 
     def peer_exited(self, src: int) -> None:
-        """Notify the engine that a peer's process appears to have exited."""
+        """Handle a peer whose process appears to have exited."""
         self._engine.peer_ended(src)
 
     def peer_link_lost(self, src: int) -> None:
@@ -397,7 +381,8 @@ class _Channel:
         return [await call(hello.nid, self._method, body) for hello in present]
 
     def broadcast(self, body: bytes) -> None:
-        self._cluster.broadcast(self._method, body)
+        for hello in self._cluster.peers.present:
+            self._cluster.calls.send_oneway(hello.nid, self._method, body)
 
 
 def own_hello(

@@ -43,8 +43,6 @@ _NewerRecords = Callable[[Mapping[str, ApplicationRecord]], Iterable[Application
 
 
 class Restored(msgspec.Struct, frozen=True, kw_only=True):
-    """A summary of a restored data directory."""
-
     data_dir: str
     name: str
     cluster: str
@@ -74,19 +72,13 @@ def restore(
     revoke_all: bool = False,
     newer_records: _NewerRecords = lambda _: (),
 ) -> Restored:
-    """Create a data directory from a snapshot file.
+    """Create a data directory for the node ``name`` from a snapshot file.
 
     Args:
-        snapshot: The snapshot file.
-        data_dir: The directory to create. It must be empty if it exists.
-        name: The name of the new node.
         secret: The cluster secret. If it is empty, a secured registry gets a new secret.
         revoke_all: Whether to revoke all tokens. Identities keep their grants and instances.
         newer_records: Receives the backup's records of deployed applications by source, and
             returns the records that replace or complete them.
-
-    Returns:
-        A summary of the new directory.
 
     Raises:
         Invalid: The name is malformed, the file does not exist, or the directory is not empty, is
@@ -99,7 +91,12 @@ def restore(
     disk = ReadOnlyDisk(snapshot.parent)
     saved_info = read_snapshot_info(disk, snapshot.name)
     catalog = load(chunks_of(disk, snapshot.name))
-    _adopt_sessions(catalog, name)
+
+    # The restored node takes over all sessions. It restarts their leases when it starts, so clients
+    # have time to reconnect.
+    for session in list(catalog.sessions):
+        catalog.sessions.put(msgspec.structs.replace(session, node=name))
+
     updated_applications = _update_applications(catalog, newer_records)
 
     saved_fingerprint = catalog.trust.fingerprint
@@ -168,15 +165,6 @@ def _validate_paths(snapshot: Path, data_dir: Path) -> None:
             f"The file {snapshot} does not exist. Pass a file created by 'waypost snapshot save'.",
             field="file",
         )
-
-
-def _adopt_sessions(catalog: Catalog, name: str) -> None:
-    """Assign all sessions to the restored node.
-
-    When the node starts, it restarts the lease of each session, so clients have time to reconnect.
-    """
-    for session in list(catalog.sessions):
-        catalog.sessions.put(msgspec.structs.replace(session, node=name))
 
 
 def _update_applications(catalog: Catalog, newer_records: _NewerRecords) -> list[str]:

@@ -94,7 +94,7 @@ class ClaimGuard:
     def __init__(
         self, identity: DirectoryIdentity, disk: Disk, data_dir: str, *, is_new: bool
     ) -> None:
-        """Create the guard. ``is_new`` is True if this process created the data directory."""
+        """``is_new`` is True if this process created the data directory."""
         self._identity = identity
         self._disk = disk
         self._data_dir = data_dir
@@ -123,11 +123,10 @@ class ClaimGuard:
         """Return the handler for the claims that a running node receives."""
 
         def handle(transport: asyncio.BaseTransport, body: bytes) -> None:
-            if (
-                self._identity.claimed_by
-                or not self._is_for_this_node(body)
-                or _has_had_peers(node)
-            ):
+            if self._identity.claimed_by or not self._is_for_this_node(body):
+                return
+            has_had_peers = node.engine.status.epoch > 1 or node.peers.builds()
+            if has_had_peers:
                 return
 
             proof = peer_credentials(transport).fingerprint
@@ -184,11 +183,6 @@ def is_implicit(identity: DirectoryIdentity) -> bool:
         return False
     # --cluster gives every member an address. Without the option, the only member has none.
     return not any(peer.address for peer in epoch.members.values())
-
-
-def _has_had_peers(node: Node) -> bool:
-    """Return True if the node has left its first epoch, or if a peer is connected now."""
-    return node.engine.status.epoch > 1 or bool(node.peers.builds())
 
 
 def _sender(transport: asyncio.BaseTransport) -> str:

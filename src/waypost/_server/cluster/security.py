@@ -97,7 +97,7 @@ class ClusterSecurity:
 
         peers_without_secret = dict[int, str]()
         for nid, name in (self._other_members() | self._learners()).items():
-            if not await self._peer_has_secret(nid, name, secret):
+            if not await self._call_stage(nid, name, secret.fingerprint, text=""):
                 peers_without_secret[nid] = name
 
         if peers_without_secret and (existing_secret or not may_send):
@@ -149,12 +149,11 @@ class ClusterSecurity:
 
         # Only this node and the recipients stay trusted. Each is identified by its public key.
         trust = self._node.catalog.trust
-        own_key = self._secrets.key_hash
         recipient_keys = [trust.key_of(nid, epoch.members) for nid in recipients]
         command = RotateSecret(
             fingerprint=secret.fingerprint,
             previous=previous,
-            node_keys=(own_key, *recipient_keys),
+            node_keys=(self._secrets.key_hash, *recipient_keys),
             epoch=epoch.number,
         )
         await self._commit_secret(command)
@@ -240,17 +239,12 @@ class ClusterSecurity:
         """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
         await self._secrets.stage(secret)
         for nid, name in nodes.items():
-            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
+            await self._call_stage(nid, name, secret.fingerprint, secret.text)
 
-    async def _peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
-        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
-        no_text = ""
-        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
-
-    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
-        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
+    async def _call_stage(self, nid: int, name: str, fingerprint: str, text: str) -> bool:
+        """Return whether a peer uses or has staged a secret. An empty ``text`` only asks that."""
         try:
-            return await self._calls.call(nid, STAGE, encode(request))
+            return bool(await self._calls.call(nid, STAGE, encode([fingerprint, text])))
         except Unavailable as error:
             raise Rejected(
                 f"Node {name} cannot receive the secret. {error.message} Every member must be up "
@@ -259,10 +253,7 @@ class ClusterSecurity:
             ) from None
 
     async def _handle_stage(self, src: int, body: bytes) -> bytes:
-        """Stage the secret that a peer sends, if any, and report whether this node has it.
-
-        The request is ``[fingerprint, text]``. An empty text only asks about the fingerprint.
-        """
+        """Stage the secret that a peer's ``_call_stage`` sends, if any, and answer that call."""
         fingerprint, text = _decode_texts(body)
         # Catch up with the log before staging the secret. Applying an earlier secret change
         # discards all staged secrets, so the new secret would otherwise be lost.

@@ -125,7 +125,7 @@ class SiteLink:
     """
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
-        """Create the link. ``why_duplicate`` returns an error message for a cluster id in use."""
+        """``why_duplicate`` returns an error message for a cluster id in use."""
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
 
@@ -141,7 +141,7 @@ class SiteLink:
         # The connection that delivered the latest snapshot and now delivers the changes.
         self._followed_connection: NodeConnection | None = None
 
-        self._watch_id = _NO_WATCH  # The current watch, or else `_NO_WATCH` or `_REFUSED`.
+        self._watch_id = _NO_WATCH
 
         # A time at which the data in the current watch's snapshot was up to date.
         self._snapshot_in_sync_at_s = 0.0
@@ -369,7 +369,7 @@ class SiteLink:
 
 class SiteLinks:
     def __init__(self, addresses: Mapping[str, str]) -> None:
-        """Create one connection per remote site. ``addresses`` maps names to connection strings."""
+        """``addresses`` has the connection string of each remote site, by name."""
         self._own_cluster = ""
         self._links = [
             SiteLink(name, address, self._why_duplicate) for name, address in addresses.items()

@@ -95,8 +95,7 @@ class SiteUpdater:
     async def _add_removals(self, target: Updates, *, snapshot: Updates) -> None:
         """Add a removal to ``target`` for each instance of the replica that a snapshot lacks."""
         async for name, service in cooperatively(self._site.catalog.services.by_name.items()):
-            removed = service.rows.keys() - snapshot.get(name, {}).keys()
-            for instance_id in removed:
+            for instance_id in service.rows.keys() - snapshot.get(name, {}).keys():
                 target.setdefault(name, {})[instance_id] = None
 
     async def _move_unconfirmed(self, target: Updates, *, snapshot: Updates) -> None:
@@ -118,7 +117,6 @@ class SiteUpdater:
                 log.debug("Skipping an invalid split from site %s: %s", self._site.name, error)
 
     async def apply_changes(self, changes: wire.Changes) -> None:
-        """Apply the changed instances of one event, and the rules that preceded it."""
         updates = Updates()
         for change in changes.changes:
             self._add_record(updates, change.record, is_gone=change.kind == "down")
@@ -173,8 +171,7 @@ class SiteUpdater:
         # This record is newer than a held update of the same instance.
         self._held.get(instance.service, {}).pop(instance.id, None)
 
-        is_unconfirmed = not is_gone and is_awaited(record)
-        if is_unconfirmed:
+        if not is_gone and is_awaited(record):
             self._unconfirmed.add((instance.service, instance.id))
         elif self._unconfirmed:
             self._unconfirmed.discard((instance.service, instance.id))

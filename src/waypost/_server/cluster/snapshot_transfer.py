@@ -96,7 +96,7 @@ class SnapshotSender:
         on_damaged: Callable[[str], None],
         name_of: Callable[[int], str],
     ) -> None:
-        """Create a sender. ``on_damaged`` receives the reason if the snapshot cannot be read."""
+        """``on_damaged`` receives the reason if the snapshot cannot be read."""
         self._name_of = name_of
         self._store = store
         self._send = send
@@ -123,7 +123,6 @@ class SnapshotSender:
         transfer.task = asyncio.get_running_loop().create_task(self._run(transfer, index, epoch))
 
     async def _run(self, transfer: _OutgoingSnapshot, index: int, epoch: Epoch) -> None:
-        """Run a transfer after a delay that grows with each attempt, and report the outcome."""
         delay_s = self._count_attempt(transfer.nid, index)
 
         ok = False
@@ -192,8 +191,7 @@ class SnapshotSender:
             transfer.on_done(StreamDone(transfer.stream, ok=False, why="The connection was lost."))
 
     async def close(self) -> None:
-        tasks = [transfer.task for transfer in self._transfers.values()]
-        await cancel_all(tasks)
+        await cancel_all([transfer.task for transfer in self._transfers.values()])
 
 
 class _OutgoingSnapshot:
@@ -249,7 +247,7 @@ class _OutgoingSnapshot:
         # Do not send the end after an abort. Its size and digest cover only the bytes that were
         # read, so the receiver could take an incomplete snapshot for a complete one.
         if self._outcome is None:
-            end = StreamEnd(self.stream, reader.size, reader.digest)
+            end = StreamEnd(self.stream, reader.size, reader.sha.digest())
             await self._send_frame(STREAM_END, peer_frames.encode(end))
 
         while self._outcome is None:
@@ -321,12 +319,8 @@ class _ChunkReader:
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks = chunks
         self._rest = memoryview(b"")
-        self._sha = hashlib.sha256()
+        self.sha = hashlib.sha256()
         self.size = 0
-
-    @property
-    def digest(self) -> bytes:
-        return self._sha.digest()
 
     def read(self, size_max: int = CHUNK_BYTES) -> bytes:
         """Return the next chunk, or empty bytes at the end."""
@@ -338,7 +332,7 @@ class _ChunkReader:
 
         part = bytes(self._rest[:size_max])
         self._rest = self._rest[size_max:]
-        self._sha.update(part)
+        self.sha.update(part)
         self.size += len(part)
         return part
 
@@ -390,13 +384,12 @@ class SnapshotReceiver:
             try:
                 timeout_s = RETENTION_S - incoming.idle_s if incoming else None
                 async with asyncio.timeout(timeout_s):
-                    item = await self._inbox.get()
+                    src, kind, body = await self._inbox.get()
             except TimeoutError:
                 log.warning("Discarding an incomplete snapshot because its sender has stopped.")
                 await self._drop()
                 continue
 
-            src, kind, body = item
             try:
                 await self._take(src, kind, body)
             except (WaypostError, OSError) as error:
@@ -419,10 +412,10 @@ class SnapshotReceiver:
         else:
             end = peer_frames.decode_stream_end(body)
             if end.stream == incoming.stream:
-                snap, epoch = await asyncio.to_thread(incoming.finish, end)
+                snap = await asyncio.to_thread(incoming.finish, end)
                 self._incoming = None
                 self._send_done(src, end.stream, why="")
-                self._on_staged(src, snap, epoch)
+                self._on_staged(src, snap, incoming.epoch)
 
     async def _begin(self, src: int, begin: StreamBegin) -> None:
         """Respond to an offer by resuming the current transfer, declining, or starting anew."""
@@ -500,10 +493,10 @@ class _IncomingSnapshot:
         self._sha.update(chunk.data)
         self.offset += len(chunk.data)
 
-    def finish(self, end: StreamEnd) -> tuple[SnapshotMeta, Epoch]:
+    def finish(self, end: StreamEnd) -> SnapshotMeta:
         if (end.size, end.digest) != (self.offset, self._sha.digest()):
             raise CorruptData(
                 f"The snapshot is incomplete or does not match its checksum ({self.offset} of "
                 f"{end.size} bytes received)."
             )
-        return self.writer.finish(), self.epoch
+        return self.writer.finish()

@@ -22,7 +22,6 @@ import msgspec
 
 from waypost._base.net.host_port import split_host_port
 from waypost._base.net.ip import is_loopback
-from waypost._base.os.rng import random
 from waypost._base.protocol.versions import NEWEST, V1
 from waypost._consensus.core.contract import Boot
 from waypost._consensus.core.epoch import Epoch
@@ -109,15 +108,11 @@ async def open_node(
     """Load a node's data, connect the node to its cluster, and start it.
 
     Args:
-        config: The node's name, storage and cluster.
         node_settings: The node's limits and other settings, or None for the defaults.
         disk: A replacement for the data directory, such as a simulated disk in a test.
         port: The native port, through which a new node finds its cluster.
         clock: A monotonic clock in nanoseconds.
         on_fatal: Called when the node fails permanently.
-
-    Returns:
-        The running node.
 
     Raises:
         CorruptData: The data directory has damage that this node cannot repair.
@@ -131,7 +126,7 @@ async def open_node(
     new_node = partial(Node, config.name, settings=settings, clock=clock, keys=keys)
 
     if config.etcd.endpoints:
-        return await open_diskless_node(config, clock, on_fatal, new_node, settings.shut_out)
+        return await open_diskless_node(config, on_fatal, new_node, settings.shut_out)
 
     # A stack closes the disk only once, even if both the storage and this function clean up.
     cleanup = contextlib.ExitStack()
@@ -157,7 +152,6 @@ async def open_node(
             identity,
             disk,
             shut=cleanup.close,
-            clock=clock,
             on_fatal=on_fatal,
             new_node=new_node,
             guard=guard,
@@ -206,7 +200,6 @@ def _build_node(
     disk: Disk,
     *,
     shut: Callable[[], None],
-    clock: Callable[[], int],
     on_fatal: Callable[[BaseException], None],
     new_node: Callable[[str, Catalog], Node],
     guard: ClaimGuard | None,
@@ -230,7 +223,6 @@ def _build_node(
         node = new_node(f"{lineage:016x}", catalog)
         _update_identity(disk, identity, boot, node.keys.fingerprint)
 
-        applied = boot.snap.index
         hello = own_hello(config, node, identity.cluster, me, has_disk=True)
         external_logs = EtcdLogs(Participant(me, node, hello), config.etcd, config.settings)
         engine = create_engine(
@@ -238,7 +230,6 @@ def _build_node(
             boot,
             me=me,
             lineage=lineage,
-            applied=applied,
             storage=storage,
             node=node,
             external_logs=external_logs,
@@ -256,8 +247,6 @@ def _build_node(
         identity.addresses,
         external_logs=external_logs,
         on_claim=None if guard is None else guard.watch(node, on_fatal),
-        clock=clock,
-        random=random,
     )
     return _NodeParts(
         node,
@@ -283,7 +272,6 @@ def _start_node(
         disk.watch(engine.log_file_lost)
     parts.external_logs.attach(engine)  # A log in etcd delivers entries only to a running engine.
 
-    # ``bootstraps_secured`` means that the registry was created to be secured from the start.
     node.start(
         engine,
         parts.peers,
@@ -340,10 +328,7 @@ def _load_directory(
 async def _establish_identity(
     config: NodeConfig, disk: Disk, port: NativePort | None
 ) -> DirectoryIdentity:
-    """Return the data directory's identity.
-
-    If necessary, first create the identity file, and join or bootstrap a cluster.
-    """
+    """Return the directory's identity, after creating it or finding the cluster if necessary."""
     identity = read_identity(disk, config.data_dir)
     if identity is None:
         identity = _new_identity(config)
@@ -473,16 +458,15 @@ async def wait_for_peers(node: Node, clock: Callable[[], int]) -> None:
     """Wait until the node has caught up, or has data and cannot catch up soon."""
     started_ns = clock()
     warned_ns = started_ns
-    while node.is_blank or _may_still_catch_up(node, clock, started_ns):
+    while node.is_blank or _may_still_catch_up(node, waited_ns=clock() - started_ns):
         if clock() - warned_ns > WARN_EVERY_NS:
             warned_ns = clock()
             _server_log.warning("Waiting for the other nodes: %s", node.unready_reason)
         await asyncio.sleep(CHECK_EVERY_S)
 
 
-def _may_still_catch_up(node: Node, clock: Callable[[], int], started_ns: int) -> bool:
+def _may_still_catch_up(node: Node, waited_ns: int) -> bool:
     """Return True if the node's data has an unknown age, and the wait is not over yet."""
     if node.age_ms != AGE_UNKNOWN_MS:
         return False
-    limit_ns = CATCH_UP_NS if node.engine.status.leader else LEADER_WAIT_NS
-    return clock() - started_ns < limit_ns
+    return waited_ns < (CATCH_UP_NS if node.engine.status.leader else LEADER_WAIT_NS)
