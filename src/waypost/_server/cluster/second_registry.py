@@ -24,11 +24,7 @@ from waypost._base.protocol.native.frames import encode_frame
 from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.storage.disk import Disk
 from waypost._server.cluster.bootstrap import StartupConnection
-from waypost._server.cluster.data_directory import (
-    DirectoryIdentity,
-    read_identity,
-    write_identity,
-)
+from waypost._server.cluster.data_directory import DirectoryIdentity, read_identity, write_identity
 from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames

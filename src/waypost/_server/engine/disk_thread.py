@@ -40,7 +40,7 @@ _Job = Callable[[], None]
 
 
 class _Phase(enum.Enum):
-    """What the thread did in its last step. The phase determines how long it waits for work."""
+    """What the thread did in its last step."""
 
     WROTE = enum.auto()  # A batch was written. If no write follows, the thread marks the log.
     MARKED = enum.auto()  # The commit index was recorded. If no work follows, the thread syncs it.
@@ -60,8 +60,6 @@ _TIMEOUT_S: Final[dict[_Phase, float | None]] = {
 
 
 class _Work(NamedTuple):
-    """Everything that the thread has taken from its queue for one step."""
-
     writes: list[Write]
     jobs: list[_Job]
     must_stop: bool
@@ -70,7 +68,7 @@ class _Work(NamedTuple):
 
 
 class DiskThread:
-    """A thread that performs all writes to the write-ahead log.
+    """Performs all writes to the write-ahead log.
 
     In each step, the thread waits for work, writes one batch, and runs the queued jobs. If there is
     nothing to write, it marks the log with the commit index instead, without a sync. A log that
@@ -90,7 +88,6 @@ class DiskThread:
         """Start the thread.
 
         Args:
-            wal: The write-ahead log.
             loop: The event loop on which all callbacks except ``on_synced`` run.
             on_durable: Receives the last durable sequence number and the batch's number of writes.
             on_failed: Receives an error that must stop the node.

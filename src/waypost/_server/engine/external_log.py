@@ -1,4 +1,4 @@
-"""The interface between the engine and an external log, whose implementation is imported late.
+"""The interface between the engine and an external log.
 
 An external log has no leader, so every node appends directly. ``etcd.epoch_connection`` implements
 both protocols.
@@ -16,9 +16,7 @@ class ExternalLog(Protocol):
     """This node's connection to the external log of one epoch."""
 
     @property
-    def epoch(self) -> Epoch:
-        """The epoch that the log belongs to."""
-        ...
+    def epoch(self) -> Epoch: ...
 
     @property
     def is_busy(self) -> bool:
@@ -60,9 +58,7 @@ class ExternalLog(Protocol):
         """The names of the nodes that recently lost their connection, and may still be running."""
         ...
 
-    def problems(self) -> Iterator[NodeProblem]:
-        """Yield the current problems of the log."""
-        ...
+    def problems(self) -> Iterator[NodeProblem]: ...
 
     def pump(self) -> bool:
         """Submit this node's pending appends and reads. Return True if there were any."""

@@ -30,9 +30,6 @@ FRESHNESS_CACHE_NS: Final = 1_000_000
 # the headers of an entry, and the votes and commit records that may follow it.
 RESERVE_MARGIN_BYTES: Final = 64 << 10
 
-# Every node reports this role when the log is stored in etcd.
-_ROLE_WITHOUT_LEADER: Final = "member"
-
 
 class MemberEngine:
     """The consensus engine of a running server.
@@ -58,11 +55,7 @@ class MemberEngine:
         time_of_member: MemberTime,
         external_logs: ExternalLogs | None = None,
     ) -> None:
-        """Create the engine.
-
-        ``applied`` is the log index of the snapshot that has been loaded into ``sink``, or 0 if no
-        snapshot was loaded.
-        """
+        """``applied`` is the index of the snapshot that ``sink`` has loaded, or 0 if none."""
         self._member = member
         self._me = me
         self._name = name
@@ -137,7 +130,7 @@ class MemberEngine:
 
         return EngineStatus(
             engine=epoch.engine,
-            role=status.role if external is None else _ROLE_WITHOUT_LEADER,
+            role=status.role if external is None else "member",  # An external log has no leader.
             leader=leader.name if leader else "",
             epoch=epoch.number,
             durable=self._storage is not None or external is not None,
@@ -177,10 +170,7 @@ class MemberEngine:
 
     @property
     def can_append(self) -> bool:
-        """True if this node may append to the log.
-
-        This is the case on the leader, and on every node if the log is external.
-        """
+        """True on the leader, and on every node if the log is external."""
         return self._driver.status.role == "leader"
 
     @property
@@ -322,7 +312,6 @@ class MemberEngine:
         self.runner.feed_unless_stopping(self._member.external_log_changed)
 
     def external_nodes_changed(self) -> None:
-        """Handle a node that has joined or left the external log."""
         self.runner.after_status_change(self._driver.status)
 
     async def stage(self, snap: SnapshotMeta, epoch: Epoch, chunks: list[bytes]) -> None:

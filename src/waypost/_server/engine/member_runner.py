@@ -34,9 +34,7 @@ RECOVERING: Final = (
 
 
 class EngineHealth:
-    """The faults of an engine. The engine and its runner set the attributes.
-
-    There are three faults, of increasing severity:
+    """The faults of an engine, which the engine and its runner set. By increasing severity:
 
     - A full disk makes the node read-only until there is space again.
     - A lost log file makes the node read-only for as long as it runs.
@@ -64,9 +62,7 @@ class EngineHealth:
     def refusal(self, *, is_in_doubt: bool = False, is_led_elsewhere: bool = False) -> WaypostError:
         """Return the error for a request that the engine could not complete.
 
-        Args:
-            is_in_doubt: Whether the write may still be committed.
-            is_led_elsewhere: Whether another node is probably the leader.
+        A write that ``is_in_doubt`` may still be committed.
         """
         # A leader with a full disk tries to transfer leadership. The write may succeed on the new
         # leader, so the error then asks for a retry and does not blame the disk.
@@ -308,11 +304,7 @@ class MemberRunner:
         )
 
     def settled(self) -> None:
-        """Handle the end of a driver run.
-
-        This lets the node append its next batch, resets the timer, and starts a snapshot if one is
-        due.
-        """
+        """End a driver run, which lets the node append its next batch."""
         if self._trace.traced_write is not None:
             self._trace.progressed(self._trace.traced_write, self._member.status)
         self._sink.settled()
@@ -328,9 +320,7 @@ class MemberRunner:
         if self.driver.is_loading or self.is_stopping:
             return
 
-        peers = self.peers
-        is_receiving_snapshot = peers is not None and peers.is_receiving_snapshot
-        if not is_receiving_snapshot:
+        if self.peers is None or not self.peers.is_receiving_snapshot:
             self.snapshots.begin()
 
     # The driver's Environment interface: results and failures
@@ -422,15 +412,14 @@ def _log_status_change(before: MemberStatus, now: MemberStatus, *, is_external: 
     epoch = now.epoch
     if before.leader != now.leader or before.epoch.number != epoch.number:
         write = log.info
-        summary = "all nodes write directly" if is_external else _describe_leader(now)
+        leader = epoch.members.get(now.leader)
+        if is_external:
+            summary = "all nodes write directly"
+        else:
+            summary = f"the leader is {leader.name}" if leader else "there is no leader"
     elif before.role != now.role:
         write = log.debug
         summary = f"this node's role is {now.role}"
     else:
         return
     write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)
-
-
-def _describe_leader(status: MemberStatus) -> str:
-    leader = status.epoch.members.get(status.leader)
-    return f"the leader is {leader.name}" if leader else "there is no leader"

@@ -30,7 +30,6 @@ class MemberTime:
         self.now = clock()
 
     def see(self) -> int:
-        """Read the clock, store the time in ``now`` and return it."""
         self.now = self.clock()
         return self.now
 

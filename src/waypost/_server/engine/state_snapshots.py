@@ -108,7 +108,7 @@ class OwnSnapshots:
         disk: DiskThread | None,
         run: Callable[[], None],
     ) -> None:
-        """Create the snapshot manager. The ``run`` callback runs the driver's pending work."""
+        """``run`` runs the driver's pending work."""
         self._driver = driver
         self._sink = sink
         self._storage = storage
@@ -149,10 +149,7 @@ class OwnSnapshots:
         return self._task is not None or self._staged is not None
 
     def compact_memory(self) -> bool:
-        """Truncate the in-memory log of a node without a disk once the log is large enough.
-
-        Return True if the log was truncated.
-        """
+        """Truncate a diskless node's log if it is large enough, and return True in that case."""
         driver = self._driver
         new_entries = driver.applied - self._compacted
         if new_entries < COMPACT_ENTRIES and driver.applied_bytes < COMPACT_BYTES:
@@ -166,10 +163,7 @@ class OwnSnapshots:
 
     @property
     def is_due(self) -> bool:
-        """True if a snapshot should be started now.
-
-        A snapshot is never due until all applied entries have been written to disk.
-        """
+        """True if a snapshot should start now. All applied entries must be on the disk first."""
         driver = self._driver
         growth = driver.applied_bytes  # The size of the entries since the previous snapshot
         is_old = time.monotonic() >= self._began_s + QUIET_S

@@ -1,6 +1,6 @@
 """Keep the gRPC connections to the endpoints of an etcd cluster, and make single calls on them.
 
-grpcio is an optional dependency, so this module imports it only inside functions.
+grpcio is an optional dependency, so this module imports it lazily.
 """
 
 import asyncio
@@ -21,10 +21,7 @@ from waypost._base.net.tls import load_chain
 from waypost._base.os.renewable import Renewable
 from waypost._base.user_files import read_user_file
 from waypost._server.etcd_client.settings import EtcdSettings
-from waypost.errors import (
-    Invalid,
-    TimedOut,
-)
+from waypost.errors import Invalid, TimedOut
 
 # The timeout for one attempt of a call while etcd responds quickly. It is below etcd's own 7 s
 # timeout, so that the client switches to another endpoint sooner.
@@ -267,9 +264,10 @@ def _credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
         )
 
     try:
-        ca = _read_optional(settings.ca)
-        key = _read_optional(settings.key)
-        cert = _read_optional(settings.cert)
+        ca, key, cert = (
+            read_user_file(path).encode() if path else None
+            for path in (settings.ca, settings.key, settings.cert)
+        )
     except OSError as error:
         raise Invalid(
             f"Cannot read the etcd TLS file {error.filename}: {error}", field="etcd"
@@ -296,7 +294,3 @@ def _credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
             field="etcd",
         ) from None
     return grpc.ssl_channel_credentials(ca, key, cert)
-
-
-def _read_optional(path: str) -> bytes | None:
-    return read_user_file(path).encode() if path else None

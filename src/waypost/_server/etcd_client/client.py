@@ -55,10 +55,6 @@ _CREDENTIAL_CODES: Final = (
     "INVALID_ARGUMENT",
 )
 
-_CREDENTIALS_FIX: Final = (
-    "Check the username and password, and that the user's role can read and write under the prefix."
-)
-
 
 def load_grpc() -> None:
     """Import grpcio, or raise ``Invalid`` if it is not installed.
@@ -84,8 +80,6 @@ class Compacted(Exception):
 
 
 class EtcdClient:
-    """A client for one etcd cluster that fails over between the cluster's endpoints."""
-
     def __init__(self, settings: EtcdSettings) -> None:
         load_grpc()
         self._channels = Channels(settings)
@@ -107,10 +101,7 @@ class EtcdClient:
     async def txn(
         self, compares: list[bytes], success: list[bytes], failure: Sequence[bytes] = ()
     ) -> rpc.TxnResponse:
-        """Run a transaction without retrying.
-
-        If this raises ``TimedOut``, etcd may still apply the transaction.
-        """
+        """Run a transaction without retrying. After a ``TimedOut``, etcd may still apply it."""
         encoded = rpc.txn(compares, success, list(failure))
         response = rpc.parse_txn(await self._call(rpc.TXN, encoded))
         self._check_cluster_id(response.header)
@@ -121,6 +112,10 @@ class EtcdClient:
         response = rpc.parse_range(await self._call_with_retries(rpc.RANGE, request))
         self._check_cluster_id(response.header)
         return response
+
+    async def get(self, key: bytes) -> rpc.KeyValue:
+        """Read one key like ``range``. The result is ``rpc.ABSENT`` if it does not exist."""
+        return (await self.range(rpc.range_request(key))).one
 
     async def snapshot_of(self, operations: list[bytes]) -> rpc.TxnResponse:
         """Read several ranges at a single revision, retrying for up to ``read_s`` seconds."""
@@ -371,7 +366,9 @@ def _translate_error(call: grpc.Call, channels: Channels, index: int) -> Waypost
         )
     if code in _CREDENTIAL_CODES:
         return Invalid(
-            f"{where} rejected the credentials ({message}). {_CREDENTIALS_FIX}", field="etcd"
+            f"{where} rejected the credentials ({message}). Check the username and password, and "
+            "that the user's role can read and write under the prefix.",
+            field="etcd",
         )
     if code == "UNIMPLEMENTED":
         return Invalid(

@@ -109,15 +109,12 @@ class WatchResponse(msgspec.Struct, frozen=True):
 
 
 def version_is(key: bytes, version: int) -> bytes:
-    """Encode a comparison that succeeds if the key has this version."""
+    """Encode a comparison with the key's version."""
     return number(1, _EQUAL) + number(2, _VERSION) + octets(3, key) + chosen(4, version)
 
 
 def created_at(key: bytes, revision: int) -> bytes:
-    """Encode a comparison that succeeds if the key was created at ``revision``.
-
-    A revision of 0 matches a key that does not exist.
-    """
+    """Encode a comparison with the key's creation revision, which is 0 if it does not exist."""
     return number(1, _EQUAL) + number(2, _CREATE) + octets(3, key) + chosen(5, revision)
 
 
@@ -126,10 +123,7 @@ def exists(key: bytes) -> bytes:
 
 
 def modified_at(key: bytes, revision: int) -> bytes:
-    """Encode a comparison that succeeds if the key was last modified at ``revision``.
-
-    A revision of 0 matches a key that does not exist.
-    """
+    """Encode a comparison with the key's latest revision, which is 0 if it does not exist."""
     return number(1, _EQUAL) + number(2, _MOD) + octets(3, key) + chosen(6, revision)
 
 

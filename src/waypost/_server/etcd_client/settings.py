@@ -8,8 +8,6 @@ from waypost.errors import repr_without
 
 
 class EtcdSettings(msgspec.Struct, frozen=True, kw_only=True):
-    """The endpoints, key prefix and credentials for an etcd cluster."""
-
     endpoints: tuple[str, ...]  # One or more URLs, as http://host:port or https://host:port.
     prefix: str = "/waypost"  # Registries that share an etcd cluster need different key prefixes.
     ca: str = ""  # The path of the CA bundle that verifies etcd, or "" for gRPC's default roots.

@@ -27,12 +27,7 @@ class ClusterSecret:
     """A cluster secret. All nodes with the same secret derive the same keys."""
 
     def __init__(self, text: str) -> None:
-        """Validate the secret and derive its keys.
-
-        Raises:
-            Invalid: The secret is truncated or too easy to guess. The error message never contains
-                the secret.
-        """
+        """Raise ``Invalid``, without the text, if the secret is truncated or easy to guess."""
         _validate(text)
         self.text = text
 
@@ -72,11 +67,7 @@ def generate_invite() -> str:
 
 
 def read_cluster_secret(file: str | Path) -> ClusterSecret:
-    """Load a cluster secret from a file.
-
-    Raises:
-        Invalid: The file cannot be read, or the secret is truncated or too easy to guess.
-    """
+    """Raise ``Invalid`` if the file cannot be read, or its secret is truncated or easy to guess."""
     try:
         return ClusterSecret(read_user_file(file).strip())
     except OSError as error:

@@ -181,12 +181,11 @@ class NodeKeys:
         self.were_stored = self.present is not None
 
         self.previous = self._folder.read_secret(_PREVIOUS)
-        staged = self._folder.read_secrets(_STAGED + _ANY_FINGERPRINT)
+        staged = map(_load_secret, self._folder.paths(_STAGED + _ANY_FINGERPRINT))
         self.staged = {secret.fingerprint: secret for secret in staged}
-        retired_paths = self._folder.paths(f"{_RETIRED}*")
 
-        # The fingerprints of all secrets that have been rotated out.
-        self._retired = {path.name.removeprefix(_RETIRED) for path in retired_paths}
+        retired_paths = self._folder.paths(f"{_RETIRED}*")
+        self._retired = {path.name.removeprefix(_RETIRED) for path in retired_paths}  # Fingerprints
 
         # The secret from `--secret-file`, if the cluster is not using that secret yet.
         self.given: ClusterSecret | None = None
@@ -286,18 +285,19 @@ class NodeKeys:
 
         The switch is stored later. If that fails, the next start switches to the staged file again.
         """
-        if fingerprint != self.fingerprint and fingerprint in self.staged:
-            secret = self.staged[fingerprint]
-            previous = self.present
+        if fingerprint == self.fingerprint or fingerprint not in self.staged:
+            return
+        secret = self.staged[fingerprint]
+        previous = self.present
 
-            def store() -> None:
-                try:
-                    self._store_switch(secret, previous)
-                except OSError as error:
-                    log.warning("Cannot store the switch to the new cluster secret yet: %s", error)
+        def store() -> None:
+            try:
+                self._store_switch(secret, previous)
+            except OSError as error:
+                log.warning("Cannot store the switch to the new cluster secret yet: %s", error)
 
-            self._folder.in_thread(store)
-            self._switch(secret, previous)
+        self._folder.in_thread(store)
+        self._switch(secret, previous)
 
     def retire_previous(self) -> None:
         """Stop accepting clients that still use the fingerprint of the previous cluster secret."""
@@ -343,7 +343,6 @@ class NodeKeys:
             self._folder.remove(path.name)
 
     def _rebuild_contexts(self) -> None:
-        """Build the TLS contexts for the current secrets, and call the ``on_change`` listeners."""
         self.tls.rebuild(self.present, self.trusted, self.previous)
         for listener in self.on_change:
             listener()
@@ -368,12 +367,9 @@ class _KeyFolder:
     def paths(self, pattern: str) -> list[Path]:
         return [] if self._path is None else sorted(self._path.glob(pattern))
 
-    def read_secrets(self, pattern: str) -> list[ClusterSecret]:
-        return [_load_secret(path) for path in self.paths(pattern)]
-
     def read_secret(self, name: str) -> ClusterSecret | None:
-        """Return the secret in a file, or None if the file does not exist."""
-        return next(iter(self.read_secrets(name)), None)
+        paths = self.paths(name)
+        return _load_secret(paths[0]) if paths else None
 
     def load_or_generate_key(self) -> ec.EllipticCurvePrivateKey:
         return generate_key() if self._path is None else _load_key(self._path / _NODE)
@@ -405,12 +401,10 @@ class _KeyFolder:
 
 
 def secret_path(data_dir: str | Path) -> Path:
-    """Return the path at which a node stores the current cluster secret."""
     return Path(data_dir) / KEYS / _PRESENT
 
 
 def key_path(data_dir: str | Path) -> Path:
-    """Return the path at which a node stores its private key."""
     return Path(data_dir) / KEYS / _NODE
 
 

@@ -4,13 +4,7 @@ import os
 import secrets
 from pathlib import Path
 
-from waypost._base.os.files import (
-    create_directory,
-    open_file,
-    sync_file,
-    sync_to_disk,
-    write_at,
-)
+from waypost._base.os.files import create_directory, open_file, sync_file, sync_to_disk, write_at
 
 
 def create_private(path: Path, content: bytes) -> None:

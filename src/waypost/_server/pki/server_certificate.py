@@ -63,8 +63,6 @@ class ServedCertificate(msgspec.Struct, frozen=True, gc=False):
 
 
 class Supplier(Protocol):
-    """A provider of server certificates."""
-
     def newest(self, current: ServedCertificate | None, now_s: float) -> ServedCertificate:
         """Return the certificate to use for new connections.
 
@@ -84,7 +82,7 @@ class SignedByRegistry:
     """
 
     def __init__(self, keys: NodeKeys, names: Callable[[], Collection[str]]) -> None:
-        """Create the issuer. The ``names`` callback returns the node's host names and addresses."""
+        """``names`` returns the node's host names and addresses."""
         self._keys = keys
         self._names = names
 
@@ -146,22 +144,16 @@ class UsersFiles:
                 "that starts with '-----BEGIN CERTIFICATE-----'.",
                 field="tls-cert",
             ) from None
-        begins = first.not_valid_before_utc
-        ends = first.not_valid_after_utc
-        return ServedCertificate(
-            key, chain, names=frozenset(), begins_s=begins.timestamp(), ends_s=ends.timestamp()
-        )
+        begins_s = first.not_valid_before_utc.timestamp()
+        ends_s = first.not_valid_after_utc.timestamp()
+        return ServedCertificate(key, chain, frozenset(), begins_s, ends_s)
 
 
 class ServerCertificate:
     """The current server certificate and its TLS contexts."""
 
     def __init__(self, supplier: Supplier, now: Callable[[], float] = time.time) -> None:
-        """Load the first certificate.
-
-        Raises:
-            Invalid: The supplier has no usable certificate.
-        """
+        """Load the first certificate, or raise ``Invalid`` if the supplier has no usable one."""
         self._supplier = supplier
         self._now = now
         self._refreshed_s = now()
@@ -174,7 +166,11 @@ class ServerCertificate:
 
     def current(self) -> ServedCertificate:
         """Return the certificate for new connections, after checking for a newer one if due."""
-        self._refresh()
+        now_s = self._now()
+        # The difference is negative if the clock was set back.
+        if not 0 <= now_s - self._refreshed_s < _REFRESH_INTERVAL_S:
+            self._refreshed_s = now_s
+            self._take_newest(self._current)
         return self._current
 
     def context(
@@ -222,14 +218,6 @@ class ServerCertificate:
         severity: Severity = "warning" if left_s > 0 else "error"
         return [NodeProblem("CredentialEnding", severity, message, "certificate")]
 
-    def _refresh(self) -> None:
-        now_s = self._now()
-        # The difference is negative if the clock was set back.
-        if 0 <= now_s - self._refreshed_s < _REFRESH_INTERVAL_S:
-            return
-        self._refreshed_s = now_s
-        self._take_newest(self._current)
-
     def _use(self, certificate: ServedCertificate) -> None:
         """Use a certificate for new connections, or raise ``Invalid`` if it cannot be loaded."""
         self._contexts = {(_HTTP, False): _context(certificate, _HTTP)}
@@ -243,9 +231,7 @@ class ServerCertificate:
                 self._use(newest)
                 log.info("New TLS connections now use a new certificate.")
             self._last_error = ""
-        # The certificate files may be in the middle of an update, so keep using the old
-        # certificate.
-        except Invalid as error:
+        except Invalid as error:  # The files may be in the middle of an update.
             if error.message != self._last_error:
                 log.warning("Keeping the current certificate of the TLS ports. %s", error.message)
             self._last_error = error.message
@@ -254,8 +240,7 @@ class ServerCertificate:
 def _context(certificate: ServedCertificate, protocol: str) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2  # Allow TLS 1.2 for older Java 8 clients.
-    # Disable renegotiation, because clients could use it to bypass the rate limit on TLS
-    # handshakes.
+    # Clients could use renegotiation to bypass the rate limit on TLS handshakes.
     context.options |= ssl.OP_NO_RENEGOTIATION
     context.set_alpn_protocols([protocol])
     try:

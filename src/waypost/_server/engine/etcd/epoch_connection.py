@@ -29,14 +29,7 @@ from typing import Final
 import msgspec
 
 from waypost._base.protocol.problems import NodeProblem
-from waypost._consensus.core.contract import (
-    KIND_BATCH,
-    KIND_SEAL,
-    Boot,
-    Ns,
-    Outcome,
-    SnapshotMeta,
-)
+from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL, Boot, Ns, Outcome, SnapshotMeta
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.external import ExternalCore
 from waypost._consensus.core.settings import Settings
@@ -77,22 +70,14 @@ _POLL_S: Final = 0.01  # Short, because writes are blocked until an epoch change
 # cluster that may already be overloaded.
 _RETRY_S: Final = 0.5
 
-ENDPOINTS: Final = "endpoints"
-PREFIX: Final = "prefix"
 ETCD: Final = "etcd"  # The epoch setting that stores the etcd cluster id.
 
 
 class EtcdEpoch:
-    """A node's connection to one etcd epoch.
+    """A node's connection to one etcd epoch. Implements ``ExternalLog`` and ``EntryReceiver``.
 
-    The class has three groups of methods:
-
-    - The lifecycle. ``start`` joins the epoch (``enter``), obtains this node's etcd lease, and runs
-      the expirer until ``leave`` is called.
-    - The ``ExternalLog`` interface, through which the engine reads the status, and has the requests
-      of its ``ExternalCore`` sent to etcd.
-    - The ``EntryReceiver`` interface, through which the ``EtcdLog`` passes entries and results back
-      to the core and the engine.
+    ``start`` joins the epoch (``enter``), obtains this node's etcd lease, and runs the expirer
+    until ``leave`` is called.
     """
 
     def __init__(
@@ -208,8 +193,6 @@ class EtcdEpoch:
     async def _open_log(self) -> LogContents:
         """Read the part of the log that this node is missing, creating the log if needed."""
         me = self._me
-        epoch = self.epoch
-        core = self._core
         local_version = self._local_version()
         if local_version == EMPTY_LOG_VERSION:  # This node could create the log from its state.
             await self._wait_for_turn()
@@ -217,20 +200,17 @@ class EtcdEpoch:
             self.client,
             self._root,
             me.hello.cluster,
-            epoch,
+            self.epoch,
             me.node.name,
             lambda: dump(me.node.catalog),
             local_version=local_version,
-            chain=core.chain,
+            chain=self._core.chain,
             is_member=me.hello.has_disk,
             fingerprint=me.node.fingerprint,
         ).open()
 
     def _local_version(self) -> int:
-        """Return this node's position in the log as a version of etcd's ``head`` key.
-
-        That key has ``EMPTY_LOG_VERSION`` in a new log, and each entry adds 1.
-        """
+        """Return this node's position in the log as a version of etcd's ``head`` key."""
         entries_of_epoch = self._core.last - self.epoch.first + 1
         if entries_of_epoch < 0:  # This node even lacks entries of earlier epochs.
             return NO_LOCAL_COPY
@@ -250,7 +230,7 @@ class EtcdEpoch:
                 return
             await asyncio.sleep(_POLL_S)
 
-    # ExternalLog interface, called by the engine
+    # ExternalLog, through which the engine reads the status and sends its core's requests to etcd
 
     @property
     def is_busy(self) -> bool:
@@ -306,7 +286,7 @@ class EtcdEpoch:
                 self.etcd_log.append(request.payload, request.number, kind=request.kind)
         return bool(requests)
 
-    # EntryReceiver interface, called by the EtcdLog
+    # EntryReceiver, through which the EtcdLog passes entries and results to the core and the engine
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
         """Pass a committed entry to the core, or only compare it if the core already has it."""
@@ -389,7 +369,6 @@ class EtcdEpoch:
 
 
 async def poll_until(condition: Callable[[], bool]) -> None:
-    """Poll until another task on this node makes ``condition`` true."""
     while not condition():  # noqa: ASYNC110 - the wait is short or the node stops
         await asyncio.sleep(_POLL_S)
 
@@ -398,11 +377,7 @@ class EtcdLogs:
     """The etcd implementation of ``ExternalLogs``."""
 
     def __init__(self, me: Participant, access: EtcdSettings, core_settings: Settings) -> None:
-        """Create the manager. ``access`` contains this node's etcd credentials.
-
-        If ``access`` has no endpoints, the endpoints and key prefix are taken from the epoch's
-        settings.
-        """
+        """``access`` has this node's etcd credentials, and may lack the endpoints."""
         self.present: EtcdEpoch | None = None  # None if the current epoch does not use etcd.
         self._me = me
         self._access = access
@@ -494,16 +469,13 @@ class EtcdLogs:
         """Return this node's etcd options, with the epoch's endpoints and prefix if it has none."""
         if self._access.endpoints:
             return self._access
-        listed = epoch_settings.get(ENDPOINTS, "").split(",")
+        listed = epoch_settings.get("endpoints", "").split(",")
         endpoints = tuple(endpoint for endpoint in listed if endpoint)
-        prefix = epoch_settings.get(PREFIX, "") or EtcdSettings(endpoints=()).prefix
+        prefix = epoch_settings.get("prefix") or EtcdSettings(endpoints=()).prefix
         return msgspec.structs.replace(self._access, endpoints=endpoints, prefix=prefix)
 
     def _client(self, etcd: EtcdSettings) -> EtcdClient:
-        """Return a client with the settings ``etcd``.
-
-        The client from the preflight check is reused if it has the same settings.
-        """
+        """Return the preflight check's client if it has these settings, or else a new one."""
         if self._preflight_client is not None:
             checked_settings, client = self._preflight_client
             self._preflight_client = None
@@ -523,11 +495,7 @@ class EtcdLogs:
             task.add_done_callback(self._finishing.discard)
 
     async def _finish(self, ended: EtcdEpoch) -> None:
-        """Disconnect from an epoch that has ended.
-
-        If this node is the first leader of the next epoch, also delete the old epoch's data from
-        etcd.
-        """
+        """Disconnect from an epoch. The next epoch's first leader also deletes its data."""
         engine = self._engine
         number = ended.epoch.number
         assert engine is not None

@@ -26,10 +26,10 @@ import msgspec
 from waypost._base.protocol.native.commands import Command, encode_batch, encode_part
 from waypost._consensus.core.external import ExternalCore
 from waypost._server.catalog.tables.sessions import Session
-from waypost._server.engine.etcd.layout import Keys, SnapshotHead, decoded
+from waypost._server.engine.etcd.layout import Keys, SnapshotHead, decoded, end_of
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import Position
-from waypost._server.engine.etcd.log_setup import in_chunks, upload
+from waypost._server.engine.etcd.log_setup import delete_upload, upload
 from waypost._server.engine.etcd.node_leases import Guard, NodeLeases
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.etcd_client import rpc
@@ -88,11 +88,11 @@ async def write_snapshot(
     Returns:
         The new snapshot's metadata, or None if the snapshot is outdated or could not be published.
     """
-    before = (await client.range(rpc.range_request(keys.snaphead))).one
-    if before.create_revision and decoded(before.value, SnapshotHead, keys.snaphead).index >= index:
+    before = await client.get(keys.snaphead)
+    if before.exists and decoded(before.value, SnapshotHead, keys.snaphead).index >= index:
         return None
 
-    state = await upload(client, keys.snap, in_chunks(slices))
+    state = await upload(client, keys.snap, slices)
     head = SnapshotHead(
         index, at.version, at.revision, state.ulid, state.chunks, state.digest, state.bytes, chain
     )
@@ -105,11 +105,9 @@ async def write_snapshot(
     except TimedOut as error:
         log.info("%s", error)  # The read below shows whether the write succeeded.
 
-    published = (await client.range(rpc.range_request(keys.snaphead))).one
-    if published.value != value:
-        # The snapshot was not published, so delete its chunks.
-        own_prefix = keys.snap + state.ulid.encode() + b"/"
-        await client.delete(own_prefix, _end_of(own_prefix))
+    is_published = (await client.get(keys.snaphead)).value == value
+    if not is_published:
+        await delete_upload(client, keys.snap, state.ulid)
         return None
 
     await _delete_covered(client, keys, head)
@@ -120,8 +118,8 @@ async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) ->
     """Delete all other snapshots, the initial state and the entries that ``head`` covers."""
     kept = keys.snap + head.ulid.encode()
     await client.delete(keys.snap, kept)  # The snapshots that sort before the kept one
-    await client.delete(_end_of(kept + b"/"), _end_of(keys.snap))  # Those that sort after it
-    await client.delete(keys.chunk, _end_of(keys.chunk))  # The initial state
+    await client.delete(end_of(kept + b"/"), end_of(keys.snap))  # Those that sort after it
+    await client.delete(keys.chunk, end_of(keys.chunk))  # The initial state
 
     request = rpc.range_request(
         keys.log, keys.log_end, keys_only=True, max_mod_revision=head.mod_revision
@@ -129,11 +127,6 @@ async def _delete_covered(client: EtcdClient, keys: Keys, head: SnapshotHead) ->
     covered = [kv.key for kv in (await client.range(request)).kvs]
     for batch in batched(covered, _DELETES):
         await client.txn([], [rpc.delete(key) for key in batch])
-
-
-def _end_of(prefix: bytes) -> bytes:
-    """Return the exclusive end of the range of keys under a prefix that ends with a slash."""
-    return prefix[:-1] + b"0"  # "0" follows "/" in ASCII.
 
 
 class Expirer:

@@ -64,17 +64,15 @@ class Keys:
         self.head = base + b"/head"
         self.log = base + b"/log/"
 
-        # The exclusive end of the log's key range. "0" is the character that follows "/", so this
-        # key is above all keys under `log/`. The range from `head` to this key includes `init` and
-        # all log entries, but no snapshot chunks.
-        self.log_end = base + b"/log0"
+        # The range from `head` to this key includes `init` and all log entries, but no chunks.
+        self.log_end = end_of(self.log)
 
         self.seal = base + b"/seal"
         self.chunk = base + b"/chunk/"
         self.snap = base + b"/snap/"
         self.snaphead = base + b"/snaphead"
         self.alive = base + b"/alive/"
-        self.alive_end = base + b"/alive0"
+        self.alive_end = end_of(self.alive)
         self.expirer = base + b"/expirer"
         self._owner = base + b"/owner/"
 
@@ -89,11 +87,13 @@ class Keys:
         return self.alive + node.encode()
 
 
-def ballot_in(epoch: Epoch) -> Ballot:
-    """Return the ballot for entries that are stored in etcd.
+def end_of(prefix: bytes) -> bytes:
+    """Return the exclusive end of the range of keys under a prefix that ends with a slash."""
+    return prefix[:-1] + b"0"  # "0" follows "/" in ASCII.
 
-    An etcd epoch has no elections, so all its entries have the same ballot.
-    """
+
+def ballot_in(epoch: Epoch) -> Ballot:
+    """Return the ballot of all entries of an etcd epoch, which has no elections."""
     return Ballot(epoch.number, round=1, node=0)
 
 
@@ -223,10 +223,7 @@ def entries_in(keys: Keys, events: list[Event]) -> Iterable[LogEntry]:
 
 
 def decode_entry(keys: Keys, kv: KeyValue, version: int) -> LogEntry:
-    """Decode a log entry from an etcd key-value pair.
-
-    ``version`` is the version that the head key had after the entry was appended.
-    """
+    """Decode an entry. ``version`` is that of the head key after the entry was appended."""
     if not kv.value:
         raise CorruptData(
             f"The etcd key {kv.key.decode()} is empty. Another program must have written it."

@@ -14,6 +14,7 @@ Invariants:
 """
 
 import asyncio
+import contextlib
 import logging
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
@@ -30,6 +31,7 @@ from waypost._server.engine.etcd.layout import (
     SnapshotHead,
     decoded,
     entries_in,
+    new_ulid,
 )
 from waypost._server.engine.etcd.log_reader import LOG_START, LogContents, Position, read
 from waypost._server.engine.etcd.restores import (
@@ -38,7 +40,7 @@ from waypost._server.engine.etcd.restores import (
     require_not_restored,
     restore_error,
 )
-from waypost._server.engine.etcd.writer import Item, Writer, new_item
+from waypost._server.engine.etcd.writer import Item, Writer
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import Compacted, EtcdClient, pause_after
 from waypost._server.registry.freshness import CUT_OFF_MS
@@ -68,8 +70,6 @@ RESPONSE_TIMEOUT_S: Final = 15.0
 
 
 class _PendingAppend(msgspec.Struct, frozen=True, gc=False):
-    """An append of this node whose entry has not been delivered yet."""
-
     request_id: int
     deadline_s: float
 
@@ -90,10 +90,7 @@ class EntryReceiver(Protocol):
     """The callbacks through which ``EtcdLog`` delivers entries and request results."""
 
     def entry(self, index: int, kind: int, payload: bytes, request_id: int) -> None:
-        """Handle the committed entry at ``index``.
-
-        ``request_id`` identifies the request if this node appended the entry, and is 0 otherwise.
-        """
+        """Handle a committed entry. ``request_id`` is 0 unless this node has appended it."""
         ...
 
     async def restored(self, index: int, chain: int, chunks: list[bytes]) -> None:
@@ -105,10 +102,7 @@ class EntryReceiver(Protocol):
         ...
 
     def refused(self, request_id: int, error: WaypostError) -> None:
-        """Handle a failed append or read.
-
-        If ``error`` is ``TimedOut``, the append may still commit.
-        """
+        """Handle a failed append or read. After a ``TimedOut``, the append may still commit."""
         ...
 
     def caught_up(self, request_id: int) -> None:
@@ -167,12 +161,10 @@ class EtcdLog:
             client, keys, node, on_failed=self._append_failed, on_settled=receiver.settled
         )
 
-        # By the ULID of their entry, in the order of their submission.
+        # The appends whose entries have not been delivered yet, by ULID and in order.
         self._pending_appends: dict[bytes, _PendingAppend] = {}
 
-        # The request ids of the reads that etcd has not been asked to confirm yet.
-        self._unconfirmed_reads: list[int] = []
-
+        self._unconfirmed_reads: list[int] = []  # Request ids.
         self._confirmed_reads: list[_ConfirmedReads] = []
         self._read_wanted = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []
@@ -238,7 +230,7 @@ class EtcdLog:
     @property
     def index(self) -> int:
         """The index of the last delivered entry."""
-        return self._index(self.position.version)
+        return self.base + self.position.version - 1
 
     @property
     def is_started(self) -> bool:
@@ -289,18 +281,14 @@ class EtcdLog:
         kind: int = KIND_BATCH,
         guard: tuple[bytes, int] | None = None,
     ) -> None:
-        """Propose a log entry.
-
-        ``guard`` is an optional (key, revision) pair. If it is given, the entry is appended only if
-        that etcd key exists and was created at that revision.
-        """
+        """Propose a log entry. ``guard`` is a key, and the creation revision that it must have."""
         if self._failure is not None:
             self._receiver.refused(request_id, self._failure)
         elif self.is_sealed:
             error = Unavailable("The cluster is switching to a new log. Retry in a moment.")
             self._receiver.refused(request_id, error)
         else:
-            item = new_item(request_id, kind, payload, guard)
+            item = Item(request_id, new_ulid(), kind, payload, guard)
             deadline_s = time.monotonic() + RESPONSE_TIMEOUT_S
             self._pending_appends[item.ulid] = _PendingAppend(request_id, deadline_s)
             self.writer.put(item)
@@ -392,7 +380,7 @@ class EtcdLog:
         self.entries_since_snapshot += 1
         request_id = self._pending_appends.pop(entry.ulid, _NO_REQUEST).request_id
         self.is_sealed = entry.kind == KIND_SEAL
-        self._receiver.entry(self._index(entry.version), entry.kind, entry.payload, request_id)
+        self._receiver.entry(self.index, entry.kind, entry.payload, request_id)
 
     async def _read_missed(self) -> None:
         """Read and deliver the entries that the watch missed because of compaction."""
@@ -443,11 +431,9 @@ class EtcdLog:
         still sent every ``FRESH_S`` seconds to check that this node is up to date.
         """
         while True:
-            try:
+            with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(FRESH_S):
                     await self._read_wanted.wait()
-            except TimeoutError:
-                pass
 
             self._read_wanted.clear()
             self._fail_late_appends()
@@ -461,15 +447,9 @@ class EtcdLog:
         requested_ns = self._clock()
         # Save the version now, because the position may advance during the request.
         seen_version = self.position.version
+        keys = (self.keys.head, self.writer.owner_key, self.keys.seal, self.keys.init)
         try:
-            response = await self.client.snapshot_of(
-                [
-                    rpc.get(self.keys.head),
-                    rpc.get(self.writer.owner_key),
-                    rpc.get(self.keys.seal),
-                    rpc.get(self.keys.init),
-                ]
-            )
+            response = await self.client.snapshot_of([rpc.get(key) for key in keys])
         except (Unavailable, Invalid, Compacted) as error:
             failed = Unavailable(
                 f"The read was not confirmed by a majority of etcd members: {error}"
@@ -481,8 +461,7 @@ class EtcdLog:
 
         self.writer.on_response()
         head, owner, seal, init = (result.one for result in response.ranges)
-        # A key that does not exist has the creation revision 0.
-        if seal.create_revision and not head.create_revision:
+        if seal.exists and not head.exists:
             # The other nodes have moved to the next epoch and deleted this log.
             over = Unavailable("The cluster has switched to a new log. Retry in a moment.")
             for request_id in request_ids:
@@ -592,7 +571,3 @@ class EtcdLog:
                 "before retrying."
             )
             self._receiver.refused(append.request_id, error)
-
-    def _index(self, version: int) -> int:
-        """Convert a version of the head key to a log index."""
-        return self.base + version - 1

@@ -37,18 +37,14 @@ _ATTEMPTS: Final = 20
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
-    """A position in the etcd log, consisting of the head key's version and an etcd revision."""
-
-    version: int
-    revision: int
+    version: int  # Of the head key.
+    revision: int  # Of etcd.
 
 
 LOG_START: Final = Position(version=EMPTY_LOG_VERSION, revision=0)  # Before the first entry.
 
 
 class LogContents(msgspec.Struct, frozen=True):
-    """The snapshot and log entries that ``read`` fetched from etcd."""
-
     init: Init
 
     # The snapshot that precedes `entries`. If None, the entries start at the reader's previous

@@ -20,6 +20,7 @@ from waypost._server.engine.etcd.layout import (
     Init,
     Keys,
     current_key,
+    end_of,
     keys_of,
     new_ulid,
 )
@@ -38,11 +39,7 @@ from waypost._server.engine.etcd.registry_setup import (
     require_log_not_lost,
     require_own_prefix,
 )
-from waypost._server.engine.etcd.restores import (
-    loss_error,
-    require_not_restored,
-    restore_error,
-)
+from waypost._server.engine.etcd.restores import loss_error, require_not_restored, restore_error
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable, unsupported_format
@@ -131,7 +128,7 @@ class LogOpener:
             await require_log_not_lost(client, self.root, self._keys, current_kv)
             await require_suitable_etcd(client, self.root)
 
-        uploaded = await upload(client, self._keys.chunk, in_chunks(self.dump_state()))
+        uploaded = await upload(client, self._keys.chunk, self.dump_state())
         self._uploaded_digest = uploaded.digest
         init = Init(
             format=FORMAT,
@@ -154,7 +151,6 @@ class LogOpener:
         """
         keys = self._keys
         current = current_key(self.root)
-        current_value = encode_current(self.cluster, self.epoch)
         try:
             response = await self.client.txn(
                 [
@@ -165,17 +161,14 @@ class LogOpener:
                 [
                     rpc.put(keys.init, msgspec.json.encode(init)),
                     rpc.put(keys.head, b"init"),
-                    rpc.put(current, current_value),
+                    rpc.put(current, encode_current(self.cluster, self.epoch)),
                 ],
             )
         except TimedOut:
             return  # The next read shows whether the write succeeded.
 
-        if not response.succeeded:
-            # Another node was faster, so delete the chunks that this node has uploaded. "0" is the
-            # character that follows "/".
-            prefix = keys.chunk + init.ulid.encode()
-            await self.client.delete(prefix + b"/", prefix + b"0")
+        if not response.succeeded:  # Another node was faster.
+            await delete_upload(self.client, keys.chunk, init.ulid)
 
 
 def _require_initial_state(keys: Keys, local_version: int) -> None:
@@ -189,7 +182,6 @@ def _require_initial_state(keys: Keys, local_version: int) -> None:
 
 
 def _require_same_epoch(keys: Keys, init: Init, epoch: Epoch) -> None:
-    """Raise an error if the stored log belongs to a different epoch."""
     if init.format != FORMAT:
         raise unsupported_format(f"The etcd log under {keys.prefix}", init.format, FORMAT)
     if init.previous_index != epoch.first - 1 or init.seal_ballot != epoch.seal_ballot:
@@ -201,7 +193,6 @@ def _require_same_epoch(keys: Keys, init: Init, epoch: Epoch) -> None:
 
 
 async def _require_same_state(keys: Keys, init: Init, state: Iterable[bytes]) -> None:
-    """Raise ``CorruptData`` if ``state`` differs from the initial state in etcd."""
     digest = hashlib.sha256()
     for chunk in state:
         digest.update(chunk)
@@ -219,22 +210,22 @@ async def clear(client: EtcdClient, keys: Keys) -> None:
     Two keys are kept. The ``init`` key prevents the epoch from being created again, and the
     ``seal`` key lets nodes that were offline find the next epoch.
     """
-    seal = (await client.range(rpc.range_request(keys.seal))).one
+    seal = await client.get(keys.seal)
     assert seal.exists, "Only a sealed epoch may be deleted."
-    # Delete the three key ranges around the two keys. "0" is the character that follows "/".
-    prefix = keys.prefix.encode()
-    await client.delete(prefix + b"/", keys.init)
+    # Delete the three key ranges around the two keys.
+    prefix = f"{keys.prefix}/".encode()
+    await client.delete(prefix, keys.init)
     await client.delete(keys.init + b"\0", keys.seal)
-    await client.delete(keys.seal + b"\0", prefix + b"0")
+    await client.delete(keys.seal + b"\0", end_of(prefix))
 
 
-async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> Upload:
+async def upload(client: EtcdClient, prefix: bytes, state: Iterable[bytes]) -> Upload:
     """Upload an encoded registry state under a new ULID, and verify it by reading it back."""
     ulid = new_ulid().decode()
     digest = hashlib.sha256()
     count = 0
     size = 0
-    for chunk in chunks:
+    for chunk in in_chunks(state):
         await _put_with_retries(client, chunk_key(prefix, ulid, count), chunk)
         digest.update(chunk)
         count += 1
@@ -242,6 +233,11 @@ async def upload(client: EtcdClient, prefix: bytes, chunks: Iterable[bytes]) -> 
 
     await read_chunks(client, prefix, ulid, count, digest.hexdigest())
     return Upload(ulid, count, digest.hexdigest(), size)
+
+
+async def delete_upload(client: EtcdClient, prefix: bytes, ulid: str) -> None:
+    chunks = prefix + ulid.encode() + b"/"
+    await client.delete(chunks, end_of(chunks))
 
 
 async def _put_with_retries(client: EtcdClient, key: bytes, value: bytes) -> None:

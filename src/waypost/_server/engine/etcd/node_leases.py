@@ -53,7 +53,7 @@ class NodeLeases:
         clock: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
-        """Set up the tracker. ``on_change`` is called whenever a node joins or leaves."""
+        """``on_change`` is called whenever a node joins or leaves."""
         self._client = client
         self._keys = keys
         self._node = node
@@ -66,9 +66,7 @@ class NodeLeases:
         self._stopped: set[str] = set()  # The nodes in `lost_ns` that announced their shutdown.
         self._on_change = on_change
 
-        # The expirer key, or None if this node does not hold it. The node that holds the key
-        # expires the sessions of failed nodes.
-        self.guard: Guard | None = None
+        self.guard: Guard | None = None  # The expirer key, or None if this node does not hold it.
 
     @property
     def missing(self) -> frozenset[str]:
@@ -151,8 +149,7 @@ class NodeLeases:
 
         disappeared = set(self.alive)
         for kv in living.kvs:
-            name = self._mark_alive(kv)
-            disappeared.discard(name)
+            disappeared.discard(self._mark_alive(kv))
         for name in sorted(disappeared):
             self._mark_lost(name)
         self._on_change()
@@ -201,7 +198,6 @@ class NodeLeases:
                 log.warning("Node %s at %s has lost its etcd lease.", name, lost.address)
 
     async def _apply_for_expirer(self) -> None:
-        """Try to become the expirer by creating the expirer key, and update ``guard``."""
         key = self._keys.expirer
         value = _expirer_value(self._node, self._lease)
         response = await self._client.txn(

@@ -1,4 +1,4 @@
-"""The definitions that a node needs even if it never loads the etcd engine."""
+"""The local node as a participant in an etcd epoch."""
 
 from typing import Final
 
@@ -12,8 +12,6 @@ ANYWAY: Final = "anyway"  # The epoch setting that permits an etcd without authe
 
 
 class Participant(msgspec.Struct, frozen=True):
-    """The local node's identity in an etcd epoch."""
-
     nid: Nid  # The member id for the core. A diskless node is not in the epoch, so it borrows one.
     node: Node
     hello: PeerHello  # The node's identity toward its peers, which has the node's own id.

@@ -15,7 +15,14 @@ from typing import Final
 from waypost._base.net.host_port import split_host_port
 from waypost._base.net.ip import is_loopback
 from waypost._consensus.core.epoch import Epoch
-from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, NO_MEMBER, Init, LiveNode, new_ulid
+from waypost._server.engine.etcd.layout import (
+    BATCH_BYTES_MAX,
+    NO_MEMBER,
+    Init,
+    LiveNode,
+    end_of,
+    new_ulid,
+)
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.etcd_client.settings import EtcdSettings
@@ -32,9 +39,11 @@ _OPERATIONS: Final = 100
 
 _TIMEOUT_S: Final = 5.0  # For each check. It matches the timeout of real writes (`WRITE_S`).
 
-# The alarm types of etcd's API
-_NO_SPACE = 1
-_CORRUPT = 2
+# By the alarm's type in etcd's API, which is 1 for NOSPACE and 2 for CORRUPT.
+_ALARMS: Final = {
+    1: "The etcd database is full. Compact and defragment it, then disarm the alarm.",
+    2: "The etcd members have inconsistent data (CORRUPT alarm). Repair etcd first.",
+}
 
 
 def require_compatible(
@@ -130,8 +139,7 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
         ("size", lambda: _check_size(client, scratch)),
         ("operations", lambda: _check_operations(client, scratch)),
         ("lease", lambda: _check_lease(client)),
-        # "0" follows "/" in ASCII, so this range covers all keys under ``scratch``.
-        ("delete", lambda: client.delete(scratch, scratch[:-1] + b"0")),
+        ("delete", lambda: client.delete(scratch, end_of(scratch))),
     )
 
     for name, trial in trials:
@@ -189,12 +197,6 @@ async def _allows_anonymous_access(settings: EtcdSettings) -> bool:
             return False
         await client.delete(key)
         return True
-
-
-_ALARMS: Final = {
-    _NO_SPACE: "The etcd database is full. Compact and defragment it, then disarm the alarm.",
-    _CORRUPT: "The etcd members have inconsistent data (CORRUPT alarm). Repair etcd first.",
-}
 
 
 async def _check_txn(client: EtcdClient, scratch: bytes) -> None:

@@ -31,7 +31,7 @@ from waypost._server.engine.etcd.layout import (
     keys_of,
 )
 from waypost._server.engine.etcd.log_reader import LogContents, read
-from waypost._server.engine.etcd.log_setup import LogOpener, in_chunks, upload
+from waypost._server.engine.etcd.log_setup import LogOpener, delete_upload, upload
 from waypost._server.engine.etcd.registry_setup import (
     ATTEMPTS,
     encode_current,
@@ -51,8 +51,9 @@ _POLL_S: Final = 1.0
 
 def log_loss(stored_log: LogContents, failed: FailedEntry) -> None:
     """Log the writes that a recovery discards."""
-    batches = _batches(stored_log)
-    discarded = [payload for index, payload in batches.items() if index >= failed.index]
+    discarded = [
+        payload for index, payload in _batches(stored_log).items() if index >= failed.index
+    ]
     for line in describe_loss(discarded):
         log.error("%s", line)
 
@@ -169,8 +170,7 @@ async def accept_restore(client: EtcdClient, root: str, node: str) -> None:
             )
             return
 
-        own_chunks = new_keys.chunk + init.ulid.encode()
-        await client.delete(own_chunks + b"/", own_chunks + b"0")  # "0" follows "/".
+        await delete_upload(client, new_keys.chunk, init.ulid)
         if (await read_current(client, root)).mod_revision != current.mod_revision:
             return  # Another node has accepted the loss first.
     raise Unavailable("Other nodes are writing to the log in etcd. Stop them, and try again.")
@@ -180,7 +180,7 @@ async def _upload_state(
     client: EtcdClient, keys: Keys, epoch: Epoch, state: Catalog, old: Init, node: str
 ) -> Init:
     """Upload the initial state of an epoch, and return the value for its ``init`` key."""
-    uploaded = await upload(client, keys.chunk, in_chunks(dump(state)))
+    uploaded = await upload(client, keys.chunk, dump(state))
     return replace(
         old,
         previous_index=epoch.first - 1,
@@ -205,17 +205,16 @@ def _failure_in(stored_log: LogContents) -> FailedEntry | None:
 
 def _batches(stored_log: LogContents) -> dict[int, bytes]:
     """Return the payloads of the batches that are not empty, by log index."""
-    batches: dict[int, bytes] = {}
-    for entry in stored_log.entries:
-        if entry.kind == KIND_BATCH and entry.payload:
-            batches[_index_of(stored_log, entry.version)] = entry.payload
-    return batches
+    return {
+        _index_of(stored_log, entry.version): entry.payload
+        for entry in stored_log.entries
+        if entry.kind == KIND_BATCH and entry.payload
+    }
 
 
 def _index_of(stored_log: LogContents, version: int) -> int:
     """Convert a version of the head key to a log index. Version 1 is the epoch's initial state."""
-    initial_index = stored_log.init.previous_index
-    return initial_index + version - 1
+    return stored_log.init.previous_index + version - 1
 
 
 def _state_before(stored_log: LogContents, end: int) -> Catalog:

@@ -21,13 +21,10 @@ from waypost._server.engine.etcd.layout import (
     Keys,
     current_key,
     decoded,
+    end_of,
     keys_of,
 )
-from waypost._server.engine.etcd.restores import (
-    loss_error,
-    read_registry_id,
-    require_not_restored,
-)
+from waypost._server.engine.etcd.restores import loss_error, read_registry_id, require_not_restored
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, unsupported_format
@@ -38,23 +35,18 @@ log = logging.getLogger("waypost.consensus.etcd")
 # allow for timeouts.
 ATTEMPTS: Final = 5
 
-_ENGINE: Final = "etcd"
-
 # The start of an epoch's keys after the prefix. Other keys may belong to a nested prefix.
 _EPOCH_KEY: Final = re.compile(rb"[0-9a-f]{16}/[0-9a-f]{16}/")
 
 
 async def create_registry(client: EtcdClient, root: str) -> bool:
-    """Create an empty registry under the etcd prefix ``root``. Return False if there is one.
-
-    The first node that starts then creates the registry's log.
-    """
+    """Create an empty registry under the etcd prefix ``root``. Return False if there is one."""
     key = current_key(root)
     cluster = secrets.token_hex(8)
     # An epoch needs a member, so add a placeholder with a random 32-bit id other than 0.
     nid = secrets.randbelow((1 << 32) - 1) + 1
     epoch = Epoch(
-        lineage=int(cluster, 16), number=1, engine=_ENGINE, members={nid: NO_MEMBER}, first=1
+        lineage=int(cluster, 16), number=1, engine="etcd", members={nid: NO_MEMBER}, first=1
     )
     value = msgspec.json.encode(
         Current(FORMAT, cluster, encode_epoch(epoch), initial_version=NEWEST)
@@ -81,9 +73,8 @@ async def init_registry(client: EtcdClient, root: str) -> bool:
     """
     key = current_key(root)
     prefix = f"{root.rstrip('/')}/".encode()
-    prefix_end = prefix[:-1] + b"0"  # "0" is the character that follows "/".
     # Read the keys first. Otherwise, a registry that is being created could look like leftovers.
-    stored = await client.range(rpc.range_request(prefix, prefix_end, keys_only=True))
+    stored = await client.range(rpc.range_request(prefix, end_of(prefix), keys_only=True))
     current_kv = await read_current(client, root)
     if not current_kv.exists:
         if any(_EPOCH_KEY.match(kv.key, len(prefix)) for kv in stored.kvs):
@@ -148,7 +139,7 @@ async def find_epoch(client: EtcdClient, root: str, *, may_create: bool) -> tupl
 
 async def read_current(client: EtcdClient, root: str) -> rpc.KeyValue:
     """Read the current key, which may not exist."""
-    return (await client.range(rpc.range_request(current_key(root)))).one
+    return await client.get(current_key(root))
 
 
 async def read_initial_version(client: EtcdClient, root: str) -> int:

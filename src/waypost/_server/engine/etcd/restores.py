@@ -64,7 +64,7 @@ async def require_not_restored(
     """
     response = await client.snapshot_of([rpc.get(keys.init), rpc.get(keys.head)])
     stored, head = (result.one for result in response.ranges)
-    if not (stored.create_revision and head.create_revision):
+    if not (stored.exists and head.exists):
         return  # The log has not been created yet or was deleted, which the caller handles.
 
     init = decoded(stored.value, Init, keys.init)
@@ -135,8 +135,8 @@ async def read_registry_id(client: EtcdClient, keys: Keys) -> str | None:
     Returns:
         The id, "" if no restore was ever accepted, or None if the log does not exist.
     """
-    stored = (await client.range(rpc.range_request(keys.init))).one
-    return decoded(stored.value, Init, keys.init).registry_id if stored.create_revision else None
+    stored = await client.get(keys.init)
+    return decoded(stored.value, Init, keys.init).registry_id if stored.exists else None
 
 
 async def _raft_index(client: EtcdClient, revision: int) -> int:

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from waypost._consensus.core.contract import KIND_SEAL
-from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, Keys, encode_entry, new_ulid
+from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX, Keys, encode_entry
 from waypost._server.engine.etcd.restores import loss_error
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient, pause_after
@@ -279,7 +279,7 @@ class Writer:
         Return True if the write is finished, or False if it must be retried.
         """
         owner, seal, init = (result.one for result in response.ranges)
-        if seal.create_revision and not owner.create_revision:
+        if seal.exists and not owner.exists:
             # The log has ended and its owner keys are gone, so nothing shows whether an earlier
             # attempt succeeded.
             self._on_failed(item, _unknown_outcome("The log has ended and was deleted."))
@@ -299,9 +299,9 @@ class Writer:
             return owner.value == item.ulid
 
         # The owner key is unchanged, so no attempt has written the entry.
-        if not init.create_revision:
+        if not init.exists:
             raise loss_error(self._keys)
-        if seal.create_revision:
+        if seal.exists:
             reason = "The cluster is switching to a new log. Retry in a moment."
         else:
             assert item.guard is not None, (
@@ -310,12 +310,6 @@ class Writer:
             reason = "This node no longer holds the etcd key that guards the write."
         self._on_failed(item, Unavailable(reason))
         return True
-
-
-def new_item(
-    request_id: int, kind: int, payload: bytes, guard: tuple[bytes, int] | None = None
-) -> Item:
-    return Item(request_id, new_ulid(), kind, payload, guard)
 
 
 def _unknown_outcome(why: str) -> TimedOut:
