@@ -97,10 +97,7 @@ _CURRENT_OWNER: Final = ""  # Tells `_recount` to leave a resource with the owne
 
 
 def run_as_owner(
-    catalog: Catalog,
-    acts_for: ActFor,
-    command: Command,
-    run: Callable[[Catalog, Any], Outcome],
+    catalog: Catalog, acts_for: ActFor, command: Command, run: Callable[[Catalog, Any], Outcome]
 ) -> Outcome:
     """Run a command, and record the owner of each resource that the command writes.
 
@@ -206,10 +203,10 @@ def _refusal_of_registry_limits(
     for operation in measured_writes:
         if isinstance(operation, OnNode) and operation.entry.name not in catalog.nodes.entries:
             nodes += 1
-        if isinstance(operation, OnCheck):
-            existing = catalog.check_on(operation.node, operation.check.id)
-            if not existing:
-                checks += 1
+        if isinstance(operation, OnCheck) and not catalog.check_on(
+            operation.node, operation.check.id
+        ):
+            checks += 1
 
     # ``fair_room`` lets a tenant hold no more than it leaves free for the others.
     if checks > 0:

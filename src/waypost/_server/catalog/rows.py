@@ -63,10 +63,7 @@ def key_of(row: Row) -> bytes:
 
 
 def has_address_of(row: Row, instance: Instance) -> bool:
-    """Return True if an encoded record has the same service, id, host and port as ``instance``.
-
-    The comparison works on the raw bytes, so the record is not decoded.
-    """
+    """Return True if a row has the service, id, host and port of ``instance``, without decoding."""
     # Skip the MessagePack array headers before comparing. The row starts with two one-byte headers
     # (for the record and its instance), and ``fields`` starts with one.
     fields = pack((instance.service, instance.id, instance.host, instance.port))

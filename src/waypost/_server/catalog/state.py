@@ -359,7 +359,7 @@ class Catalog:
         """
         services = Capture(self.services.by_name, ServiceEntry.copy)
         shards = {number: shard for number, shard in enumerate(self.sessions.shards) if shard}
-        sessions = Capture(shards, _listed)
+        sessions = Capture(shards, lambda shard: list(shard.values()))
 
         self.services.captures.append(services)
         self.sessions.captures.append(sessions)
@@ -399,7 +399,3 @@ class Catalog:
         copy.nodes = self.nodes.overlaid()
         copy.overrides = self.overrides.overlaid()
         return copy
-
-
-def _listed(shard: dict[SessionId, Session]) -> list[Session]:
-    return list(shard.values())

@@ -79,11 +79,7 @@ class _CheckTarget(NamedTuple):
     node: NodeName = ""
 
 
-_transacted_decoder = msgspec.msgpack.Decoder(Transacted)
-
-
-def decode_transacted(outcome: bytes) -> Transacted:
-    return _transacted_decoder.decode(outcome)
+decode_transacted: Final = msgspec.msgpack.Decoder(Transacted).decode
 
 
 def is_read(operation: Operation) -> bool:
@@ -265,8 +261,7 @@ def _on_check(catalog: Catalog, operation: OnCheck) -> CheckState | Miss | None:
 
 
 def _drop_check(catalog: Catalog, state: CheckState) -> None:
-    instance_id = state.id
-    drop_check(catalog, DropCheck(state.service, instance_id, state.node, check_id=state.check.id))
+    drop_check(catalog, DropCheck(state.service, state.id, state.node, check_id=state.check.id))
 
 
 def _has_node(catalog: Catalog, name: NodeName, *, is_server: bool) -> bool:

@@ -380,12 +380,11 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
     for resource in resources:
         catalog.owners.release(resource)
 
-    for resource in resources:
-        kind, resource_id = resource
+    for kind, resource_id in resources:
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(resource_id))
-        else:
-            _remove_if_instance(catalog, resource)
+        elif service := catalog.services.by_name.get(kind):  # An instance is (service, id).
+            remove(catalog, service, service[resource_id], "its identity was revoked")
 
     for kind, resource_id in resources:
         # End only the identity's own client sessions. A lease is a session too, but it belongs to
@@ -395,14 +394,6 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
 
     overrides.drop_unused(catalog, resources)
     overrides.drop_host_drains(catalog, resources)
-
-
-def _remove_if_instance(catalog: Catalog, resource: Resource) -> None:
-    """Remove a resource if it is an instance, which is named by (service name, instance id)."""
-    service_name, instance_id = resource
-    service = catalog.services.by_name.get(service_name)
-    if service:
-        remove(catalog, service, service[instance_id], "its identity was revoked")
 
 
 def log_out(catalog: Catalog, command: LogOut) -> Outcome:
@@ -419,10 +410,8 @@ def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
         was_access_ever_changed = table.revision != 0
         if was_access_ever_changed:
             return 0
-    elif command.is_enforced:
-        refused = _refusal_of_enforcement(catalog, command)
-        if refused:
-            return refused
+    elif command.is_enforced and (refused := _refusal_of_enforcement(catalog, command)):
+        return refused
 
     if table.is_enforced != command.is_enforced:
         table.is_enforced = command.is_enforced
@@ -469,12 +458,10 @@ def refusal_of_duplicate(
 
 
 def last_admin(table: IdentityTable, old: Collection[str], new: Iterable[Identity] = ()) -> str:
-    """Check whether a change would leave an enforced registry without a lasting admin.
+    """Return an admin whose loss would leave an enforced registry without a lasting one, or "".
 
-    A lasting admin has a token that never expires.
-
-    The change removes the identities named in ``old``, and adds those in ``new``. Return the name
-    of an admin that it would remove in that case, or "" if the change is safe.
+    The change removes the identities named in ``old``, and adds those in ``new``. A lasting admin
+    has a token that never expires.
     """
     if not table.is_enforced or any(map(is_lasting_admin, new)):
         return ""
@@ -502,7 +489,6 @@ def may_have_holders(grants: Grants) -> bool:
 
 
 def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -> Identity:
-    """Return an identity without the selected valid and expired tokens."""
     return replace(
         identity,
         credentials=tuple(token for token in identity.credentials if not is_ended(token)),
@@ -513,10 +499,7 @@ def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -
 def review_holders(catalog: Catalog, before: Identity, *, has_leaked: bool = False) -> None:
     """End the holders' tokens that the change or removal of an identity has invalidated.
 
-    Args:
-        catalog: The catalog after the change.
-        before: The identity before the change.
-        has_leaked: Whether the change has ended all earlier tokens of the identity at once.
+    The change is already stored. ``has_leaked`` means that it has ended all earlier tokens at once.
     """
     table = catalog.identities
     after = table.by_name.get(before.name)

@@ -82,13 +82,7 @@ from waypost._server.catalog.access.session_ids import (
     session_of,
 )
 from waypost.errors import Denied
-from waypost.model import (
-    NACOS_ALIAS_KEY,
-    Instance,
-    ServiceName,
-    namespace_of,
-    written_name,
-)
+from waypost.model import NACOS_ALIAS_KEY, Instance, ServiceName, namespace_of, written_name
 
 # The metadata keys whose values are comma-separated aliases for an instance's service name.
 _ALIAS_KEYS: Final = frozenset(("eureka.vipAddress", "eureka.secureVipAddress", NACOS_ALIAS_KEY))
@@ -97,9 +91,6 @@ NEEDS_TOKEN: Final = (
     "Get a token from 'waypost allow'. For Waypost clients, set $WAYPOST to the entire connection "
     "string that it prints. Over HTTP, send the header 'Authorization: Bearer TOKEN'."
 )
-
-# Describes a command that has no rule, and therefore requires an admin.
-_ADMIN_ACTION: Final = "perform this admin operation"
 
 _SHOWN_NAME_MAX: Final = 200  # The characters of a client's service name that an error shows.
 
@@ -236,10 +227,7 @@ def _may_use_session(identity: Identity, session: str) -> bool:
 
 
 def _may_end_session(identity: Identity, command: Detach) -> bool:
-    """Return True if the identity may end the session.
-
-    An identity that may remove an instance may also end that instance's lease session.
-    """
+    """Return True if the identity may use the session, or remove the instance of a lease."""
     service = service_of_lease(command.session)
     if service:
         return may_change(identity.grants, service)
@@ -322,8 +310,6 @@ def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
 
 @dataclass(frozen=True)
 class Rule:
-    """The permission that a command needs."""
-
     action: str  # A verb phrase for "permission denied". `{}` stands for the service or the key.
     allows: Callable[[Identity, Any], bool]
 
@@ -391,8 +377,7 @@ _OPEN_UNTIL_ENFORCED: Final = _INTERNAL.union(COMMAND_RULES, get_args(TrustComma
 def needs_identity(commands: list[Command], *, is_enforced: bool) -> bool:
     """Return True if a registry with access control refuses the commands without an identity."""
     allowed_without_identity = _INTERNAL if is_enforced else _OPEN_UNTIL_ENFORCED
-    are_all_allowed = allowed_without_identity.issuperset(map(type, commands))
-    return not are_all_allowed
+    return not allowed_without_identity.issuperset(map(type, commands))
 
 
 class OperationDenied(Denied):
@@ -452,9 +437,8 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
 def what_it_does(command: Command) -> str:
     """Describe a command for an error message, for example "write the key 'a'"."""
     rule = COMMAND_RULES.get(type(command))
-    mirrored = mirrored_services(command)
-    action = _ADMIN_ACTION if rule is None else rule.action.format(_target_of(command))
-    if mirrored:
+    action = rule.action.format(_target_of(command)) if rule else "perform this admin operation"
+    if mirrored := mirrored_services(command):
         return f"{action} with an alias check of {mirrored[0][:_SHOWN_NAME_MAX]!r}"
     return action
 

@@ -158,13 +158,10 @@ def follow_clock(catalog: Catalog, before_ms: int, wall_before_ms: int) -> None:
             is_changed = True
 
     if is_changed:
-        table.revision = catalog.revision
-        table.recount()
-        catalog.applied.has_new_access = True
+        access_changed(catalog)
 
 
 def _updated(token: Credential, step: _ClockStep) -> Credential:
-    """Return a token after one step of the clocks."""
     # Forget a downtime that is too old to be corrected.
     if token.downtime and step.before_ms >= token.downtime.ended_ms + _CORRECTABLE_MS:
         token = replace(token, downtime=None)

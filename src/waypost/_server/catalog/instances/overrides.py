@@ -363,8 +363,7 @@ def expire_host_drains(catalog: Catalog, before_ms: int) -> None:
     in_use = set[HostKey]()
     for (service, _), layer in table.layers.items():
         is_registered = layer.provided is not None
-        is_drained = layer.values.enabled is False
-        if is_registered and is_drained:
+        if is_registered and _is_drain(layer.values):
             in_use.update(table.drains_of(layer.host, service))
 
     for key, drain in list(table.hosts.items()):

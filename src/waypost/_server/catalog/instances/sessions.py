@@ -133,11 +133,7 @@ def report_of_silence(
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:
-    """Return the command's session, or None if the command is out of date.
-
-    A command is out of date if the session has ended or its client has reconnected since the
-    command was issued.
-    """
+    """Return the command's session, or None if it has ended or its client has reconnected since."""
     session = catalog.sessions.find(command.session)
     is_current = session is not None and session.attachment == command.attachment
     return session if is_current else None

@@ -21,6 +21,7 @@ from waypost._base.protocol.native.commands import (
     Outcome,
     Refused,
 )
+from waypost._server.catalog.access.session_ids import LOCK_SESSION_PREFIX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
@@ -35,24 +36,20 @@ LOCK_DELAY_MS_MAX: Final = 60_000
 # A lock session actually expires after this multiple of its TTL, as in Consul.
 LEASE_TTLS: Final = 2
 
-_SESSION: Final = "holder:"
-
 
 def session_of(lock_session_id: str) -> SessionId:
     """Return the id of the client session that tracks the given lock session's TTL."""
-    return _SESSION + lock_session_id
+    return LOCK_SESSION_PREFIX + lock_session_id
 
 
 def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     """Open a lock session. The outcome is the revision at which it was created."""
     table = catalog.lock_sessions
     revision = catalog.revision
-    lost = [
-        reference for reference in depends_on(command) if _is_lost(catalog, command.node, reference)
-    ]
-    if lost:
-        _, check_id = split_check(lost[0])
-        return lost_check(command.node, check_id)
+    for reference in depends_on(command):
+        if _is_lost(catalog, command.node, reference):
+            _, check_id = split_check(reference)
+            return lost_check(command.node, check_id)
     if not command.id or table.find(command.id) is not None:
         return Refused(
             Invalid.code, f"The lock session {command.id!r} is already open. Use a different id."
@@ -99,8 +96,8 @@ def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
 
 def session_ended(catalog: Catalog, session_id: SessionId) -> None:
     """Close the lock session, if any, that depends on a client session that has just ended."""
-    if session_id.startswith(_SESSION):
-        _end(catalog, session_id.removeprefix(_SESSION))
+    if session_id.startswith(LOCK_SESSION_PREFIX):
+        _end(catalog, session_id.removeprefix(LOCK_SESSION_PREFIX))
 
 
 def close_locks_with_lost_checks(catalog: Catalog, node: NodeName) -> None:

@@ -84,7 +84,6 @@ class Draft:
         return result
 
     def commit(self) -> None:
-        """Apply the staged changes to the key table."""
         keys = self._catalog.keys
         revision = self._catalog.revision
         for step in self._steps:
@@ -121,15 +120,7 @@ class Draft:
         key = command.key
         lock_sessions = self._catalog.lock_sessions
         before = self._find(key)
-        old = before or Pair(
-            key,
-            value=b"",
-            flags=0,
-            lock_index=0,
-            holder="",
-            created=self._catalog.revision,
-            revision=0,
-        )
+        old = before or _blank_pair(key, created=self._catalog.revision)
         # ``cas`` is the revision that the key must have. A negative value sets no condition.
         if command.cas >= 0 and command.cas != old.revision:
             return Miss("stale")
@@ -195,10 +186,9 @@ class Draft:
 
         stored = self._find(operation.key)
         if stored is None:
-            empty = Pair(
-                operation.key, value=b"", flags=0, lock_index=0, holder="", created=0, revision=0
+            return (
+                [_blank_pair(operation.key, created=0)] if operation.may_miss else Miss("missing")
             )
-            return [empty] if operation.may_miss else Miss("missing")
         return [stored] if len(stored.value) <= bytes_left else Miss("too-large")
 
 
@@ -235,6 +225,10 @@ def _checked(pair: Pair | None, operation: CheckKey) -> list[Pair] | Miss:
     if operation.holder is not None and pair.holder != operation.holder:
         return Miss("holder", pair.holder)
     return [_without_value(pair)]
+
+
+def _blank_pair(key: str, *, created: int) -> Pair:
+    return Pair(key, value=b"", flags=0, lock_index=0, holder="", created=created, revision=0)
 
 
 def _without_value(pair: Pair) -> Pair:

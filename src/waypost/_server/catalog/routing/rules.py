@@ -25,7 +25,6 @@ from msgspec.structs import replace
 from waypost._base.protocol.access.mutual_tls import has_mutual_tls
 from waypost._base.protocol.native.commands import (
     ActFor,
-    Command,
     Outcome,
     Refused,
     SetMutualTls,
@@ -103,8 +102,7 @@ def _refusal_of_write(catalog: Catalog, command: SetRouting) -> Refused | None:
         )
 
     changes_split = command.cas is None
-    rollout = current.active_rollout
-    if changes_split and rollout:
+    if changes_split and (rollout := current.active_rollout):
         return Refused(
             Rejected.code,
             f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
@@ -255,9 +253,7 @@ def _record_change(
     if by.is_node:
         # No client's write reports this change, so report it as a write without an identity.
         writer = ActFor(name="", generation=0)
-        commands: list[Command] = [SetRouting(service, rule)]
-        outcomes: list[Outcome] = [_CHANGED]
-        applied.attributed.append((writer, commands, outcomes))
+        applied.attributed.append((writer, [SetRouting(service, rule)], [_CHANGED]))
 
 
 @contextmanager

@@ -54,14 +54,18 @@ LARGE_ROWS_PER_FRAME: Final = 64  # For tables that are slower to decode, such a
 _PROGRAMS_PER_FRAME: Final = 4  # Each worker or job may have over a hundred runs.
 
 
-class FormatPrefix(msgspec.Struct, frozen=True, array_like=True, tag=0, gc=False):
+class _Array(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    pass
+
+
+class FormatPrefix(_Array, frozen=True, tag=0):
     """The start of the first frame, which is the same in every format."""
 
     magic: str
     format: int
 
 
-class Head(FormatPrefix, frozen=True, array_like=True, tag=0, gc=False):
+class Head(FormatPrefix, frozen=True, tag=0):
     """The first frame, with the catalog's counters and the counts that prove completeness."""
 
     cluster_version: int
@@ -80,7 +84,7 @@ class Head(FormatPrefix, frozen=True, array_like=True, tag=0, gc=False):
     expiry_revision: Revision  # When the windows of recent writes last expired.
 
 
-class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class SessionRow(_Array, frozen=True):
     """A session without its list of instances, which the loader rebuilds from the records."""
 
     id: SessionId
@@ -90,119 +94,119 @@ class SessionRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     grace_ms: int
 
 
-class Sessions(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
+class Sessions(_Array, frozen=True, tag=1):
     sessions: list[SessionRow]
 
 
-class Records(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
+class Records(_Array, frozen=True, tag=2):
     service: ServiceName
     revision: Revision
     records: list[Record]
 
 
-class Windows(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
+class Windows(_Array, frozen=True, tag=3):
     """Each client's id and its window of recent writes (see ``deduplication``)."""
 
     windows: list[tuple[str, list[int | None]]]
 
 
-class Bulk(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
+class Bulk(_Array, frozen=True, tag=4):
     """The outcomes that do not fit in a window, as (client, seq, outcomes)."""
 
     writes: list[tuple[str, int, list[Outcome]]]
 
 
-class Checked(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
+class Checked(_Array, frozen=True, tag=5):
     """Instances with checks, as (service, id, declared health, why, checks, is evicted)."""
 
     rows: list[tuple[ServiceName, InstanceId, Health, str, States, bool]]
 
 
-class NodeChecks(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
+class NodeChecks(_Array, frozen=True, tag=6):
     rows: list[tuple[NodeName, States]]
 
 
-class Nodes(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):
+class Nodes(_Array, frozen=True, tag=7):
     rows: list[NodeEntry]
 
 
-class CheckRevisions(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
+class CheckRevisions(_Array, frozen=True, tag=8):
     """The revision of the latest change to each service's checks."""
 
     rows: list[tuple[ServiceName, Revision]]
 
 
-class Arrivals(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
+class Arrivals(_Array, frozen=True, tag=9):
     """The order in which services first registered on each node."""
 
     rows: list[tuple[NodeName, NodeArrivals]]
 
 
-class Layers(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
+class Layers(_Array, frozen=True, tag=33):
     """The operator's and the provider's values of each overridden instance."""
 
     rows: list[tuple[InstanceKey, Layer]]
 
 
-class Gone(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
+class Gone(_Array, frozen=True, tag=34):
     """The overridden instances that are not registered, each with its time of removal."""
 
     rows: list[tuple[InstanceKey, int]]
 
 
-class Hosts(msgspec.Struct, frozen=True, array_like=True, tag=55, gc=False):
+class Hosts(_Array, frozen=True, tag=55):
     rows: list[tuple[HostKey, DrainedHost]]
 
 
-class Rules(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
+class Rules(_Array, frozen=True, tag=35):
     rows: list[tuple[ServiceName, RoutingRule]]
 
 
-class Declared(msgspec.Struct, frozen=True, array_like=True, tag=38, gc=False):
+class Declared(_Array, frozen=True, tag=38):
     rows: list[tuple[ServiceName, DeclaredService]]
 
 
-class Sources(msgspec.Struct, frozen=True, array_like=True, tag=45, gc=False):
+class Sources(_Array, frozen=True, tag=45):
     rows: list[tuple[EntryKey, EntrySource]]
 
 
-class Workers(msgspec.Struct, frozen=True, array_like=True, tag=49, gc=False):
+class Workers(_Array, frozen=True, tag=49):
     rows: list[tuple[ServiceName, DeclaredWorker]]
 
 
-class Jobs(msgspec.Struct, frozen=True, array_like=True, tag=50, gc=False):
+class Jobs(_Array, frozen=True, tag=50):
     rows: list[tuple[ServiceName, DeclaredJob]]
 
 
-class Runs(msgspec.Struct, frozen=True, array_like=True, tag=51, gc=False):
+class Runs(_Array, frozen=True, tag=51):
     rows: list[tuple[ServiceName, tuple[Run, ...]]]
 
 
-class Applications(msgspec.Struct, frozen=True, array_like=True, tag=52, gc=False):
+class Applications(_Array, frozen=True, tag=52):
     """The deployed applications, by source."""
 
     rows: list[tuple[str, StoredApplication]]
 
 
-class Crashes(msgspec.Struct, frozen=True, array_like=True, tag=47, gc=False):
+class Crashes(_Array, frozen=True, tag=47):
     """The services whose last instance has crashed."""
 
     rows: list[tuple[ServiceName, Crash]]
 
 
-class Enforced(msgspec.Struct, frozen=True, array_like=True, tag=48, gc=False):
+class Enforced(_Array, frozen=True, tag=48):
     """The services that enforce mutual TLS, each with the revision of that change."""
 
     rows: list[tuple[ServiceName, Revision]]
 
 
-class Restored(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):
+class Restored(_Array, frozen=True, tag=37):
     """One row with the cluster id and the cluster time of the last restore."""
 
     rows: list[tuple[str, int]]
 
 
-class Rerouted(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
+class Rerouted(_Array, frozen=True, tag=36):
     """The recent changes to routing rules. Those up to the revision ``floor`` may be missing."""
 
     floor: Revision
@@ -210,7 +214,7 @@ class Rerouted(msgspec.Struct, frozen=True, array_like=True, tag=36, gc=False):
     changes: list[RuleChange]
 
 
-class Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
+class Keyspace(_Array, frozen=True, tag=16):
     """The header of the key-value section, with its revisions, row counts and events."""
 
     revision: Revision
@@ -222,13 +226,13 @@ class Keyspace(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     events: list[UserEvent]
 
 
-class Pairs(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+class Pairs(_Array, frozen=True, tag=17):
     """Key-value pairs, sorted by key."""
 
     pairs: list[Pair]
 
 
-class KeyspaceRows(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=False):
+class KeyspaceRows(_Array, frozen=True, tag=18):
     """Lock sessions, the end of each key's lock delay, and the revisions of deleted keys."""
 
     lock_sessions: list[LockSession]
@@ -236,7 +240,7 @@ class KeyspaceRows(msgspec.Struct, frozen=True, array_like=True, tag=18, gc=Fals
     tombstones: list[tuple[str, Revision]]
 
 
-class Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
+class Access(_Array, frozen=True, tag=19):
     """The header of the access section, with the counts of identities and owned resources."""
 
     revision: Revision
@@ -246,33 +250,33 @@ class Access(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=False):
     owned: int
 
 
-class Owned(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
+class Owned(_Array, frozen=True, tag=21):
     """The owner and the quota usage of each resource."""
 
     rows: list[tuple[Resource, Share]]
 
 
-class Identities(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+class Identities(_Array, frozen=True, tag=20):
     identities: list[Identity]
 
 
-class Logouts(msgspec.Struct, frozen=True, array_like=True, tag=40, gc=False):
+class Logouts(_Array, frozen=True, tag=40):
     """The console sessions that each identity has ended."""
 
     rows: list[tuple[str, tuple[ConsoleSession, ...]]]
 
 
-class Trusted(msgspec.Struct, frozen=True, array_like=True, tag=41, gc=False):
+class Trusted(_Array, frozen=True, tag=41):
     rules: list[TrustRule]
 
 
-class HistoryBlock(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
+class HistoryBlock(_Array, frozen=True, tag=22):
     """One block of older changes to instances."""
 
     block: Block
 
 
-class LatestChanges(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
+class LatestChanges(_Array, frozen=True, tag=23):
     """The last frame: the changes that are in no block yet, and the start of the history."""
 
     floor: Revision

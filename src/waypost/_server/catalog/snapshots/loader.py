@@ -12,10 +12,7 @@ from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.catalog.tables.services import ServiceEntry, ServiceTable
 from waypost._server.catalog.tables.sessions import HELD_ROOM_MIN, Session
 from waypost.errors import CorruptData
-from waypost.model import (
-    InstanceKey,
-    ServiceName,
-)
+from waypost.model import InstanceKey, ServiceName
 
 
 class SnapshotLoader:

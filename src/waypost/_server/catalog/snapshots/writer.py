@@ -42,10 +42,7 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost._server.catalog.tables.routing import RuleHistory
 from waypost._server.catalog.tables.services import ServiceEntry
 from waypost._server.catalog.tables.sessions import Session
-from waypost.model import (
-    InstanceKey,
-    ServiceName,
-)
+from waypost.model import InstanceKey, ServiceName
 
 # A new frame starts once the rows reach this size. Small frames are quick to encode.
 _BYTES_PER_FRAME: Final = 64 * 1024
@@ -223,7 +220,7 @@ def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[Frame]:
         rows = service.rows.values()
         # Most services fit in one frame, and splitting would cost more than encoding them.
         fits = 0 < len(rows) <= ROWS_PER_FRAME and sum(map(len, rows)) <= _BYTES_PER_FRAME
-        batches = (rows,) if fits else _split_by_size(rows, _record_sizes)
+        batches = (rows,) if fits else _split_by_size(rows, lambda batch: map(len, batch))
         for batch in batches:
             yield frames.Records(service.name, service.revision, _join_as_array(batch))
 
@@ -280,10 +277,6 @@ def _split_by_size[Row](
             del batch[:end]
         if batch:
             yield batch
-
-
-def _record_sizes(records: list[bytes]) -> Iterable[int]:
-    return map(len, records)
 
 
 def _pair_sizes(pairs: list[Pair]) -> Iterable[int]:

@@ -132,7 +132,6 @@ class CheckTable:
         return self._by_check_id.get((node, check_id), {})
 
     def overlaid(self) -> CheckTable:
-        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = CheckTable()
         copy.instances = overlay(self.instances)
         copy.nodes = overlay(self.nodes)

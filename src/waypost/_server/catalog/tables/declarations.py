@@ -63,5 +63,4 @@ class DeclarationTable(msgspec.Struct, eq=False):
         return "job" if name in self.jobs else None
 
     def plan_of(self, name: ServiceName) -> RolloutPlan:
-        """Return the declared plan of a service, or else the default plan."""
         return self.of(name).rollout or RolloutPlan()

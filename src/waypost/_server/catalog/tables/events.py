@@ -11,8 +11,6 @@ EVENTS_MAX: Final = 256  # Consul keeps the same number of recent events.
 
 
 class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An event that a user broadcast through the registry."""
-
     id: str
     name: str
     payload: bytes
@@ -24,8 +22,6 @@ class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class EventLog:
-    """The most recent events, oldest first, and the total number of events ever fired."""
-
     def __init__(self) -> None:
-        self.latest: deque[UserEvent] = deque(maxlen=EVENTS_MAX)
-        self.count = 0
+        self.latest: deque[UserEvent] = deque(maxlen=EVENTS_MAX)  # Oldest first.
+        self.count = 0  # All events that were ever fired.

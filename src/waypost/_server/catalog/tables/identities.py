@@ -39,27 +39,6 @@ ConsoleSession = tuple[int, int]
 
 
 class IdentityTable:
-    __slots__ = (
-        "_ends_ms",
-        "_forgets_ms",
-        "_with_namespace",
-        "by_expired_hash",
-        "by_name",
-        "by_token_hash",
-        "callers_version",
-        "expired_by_rule",
-        "has_admin",
-        "identities_by_rule",
-        "is_enforced",
-        "logouts",
-        "next_end_ms",
-        "next_forget_ms",
-        "revision",
-        "revoked",
-        "rules",
-        "tokens_by_rule",
-    )
-
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
         self.by_token_hash: dict[bytes, str] = {}  # The identity's name for each valid token.
@@ -102,8 +81,8 @@ class IdentityTable:
     def copy(self) -> IdentityTable:
         """Return a table that can change without affecting this one."""
         other = IdentityTable()
-        for field in self.__slots__:
-            setattr(other, field, copy.copy(getattr(self, field)))
+        for field, value in vars(self).items():
+            setattr(other, field, copy.copy(value))
         return other
 
     def put(self, identity: Identity) -> None:

@@ -50,8 +50,6 @@ _revision_of = attrgetter("revision")
 
 
 class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A key with its value, lock state and revisions."""
-
     key: str
     value: bytes
     flags: int
@@ -94,7 +92,7 @@ class KeyTable:
         return self._by_key.get(key)
 
     def under(self, prefix: str) -> Iterator[Pair]:
-        """Iterate over the pairs whose keys start with ``prefix``, in key order."""
+        """Iterate over the pairs under a prefix, in key order."""
         return chain.from_iterable(self.chunks_under(prefix))
 
     def chunks_under(self, prefix: str, after: str = "") -> Iterable[list[Pair]]:
@@ -136,7 +134,6 @@ class KeyTable:
         return None
 
     def held_by(self, holder: str) -> list[str]:
-        """Return the sorted keys that a lock session holds."""
         return sorted(self._held.get(holder, ()))
 
     def revision_under(self, prefix: str) -> Revision:
@@ -222,8 +219,13 @@ class KeyTable:
             self._latest.insert(number + 1, 0)
 
     def drop(self, key: str, revision: Revision) -> None:
-        if self.find(key) is not None:
-            self._remove_key(key)
+        if key in self._by_key:
+            number = bisect_right(self._starts, key) - 1
+            chunk = self._writable_chunk(number)
+            self._unindex(chunk.pop(bisect_left(chunk, key, key=_key_of)))
+            if not chunk:
+                del self._chunks[number], self._starts[number], self._latest[number]
+
             self.revision = revision
             self._add_tombstone(key, revision)
 
@@ -274,13 +276,6 @@ class KeyTable:
         for pair in removed:
             self._unindex(pair)
         return removed
-
-    def _remove_key(self, key: str) -> None:
-        number = bisect_right(self._starts, key) - 1
-        chunk = self._writable_chunk(number)
-        self._unindex(chunk.pop(bisect_left(chunk, key, key=_key_of)))
-        if not chunk:
-            del self._chunks[number], self._starts[number], self._latest[number]
 
     def _writable_chunk(self, number: int) -> list[Pair]:
         """Return a chunk for modification, copying it first if a snapshot is in progress."""

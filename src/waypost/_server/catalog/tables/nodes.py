@@ -138,7 +138,6 @@ class NodeTable:
                 discard_from(self._mixed_case, folded, name)
 
     def overlaid(self) -> NodeTable:
-        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = NodeTable()
         copy.entries = overlay(self.entries)
         copy.revision = self.revision

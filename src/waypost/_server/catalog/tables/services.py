@@ -8,14 +8,7 @@ from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import Row, pack, unpack
 from waypost._server.catalog.tables.copy_on_write import Capture, overlay
 from waypost.errors import UnknownInstance, UnknownService
-from waypost.model import (
-    ChangeKind,
-    InstanceId,
-    InstanceKey,
-    Record,
-    Revision,
-    ServiceName,
-)
+from waypost.model import ChangeKind, InstanceId, InstanceKey, Record, Revision, ServiceName
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 
@@ -69,15 +62,7 @@ class ServiceEntry(Mapping[InstanceId, Record]):
 class ServiceTable:
     """All services that have at least one instance."""
 
-    __slots__ = (
-        "author",
-        "by_name",
-        "captures",
-        "changed",
-        "changes",
-        "instance_count",
-        "silent",
-    )
+    __slots__ = ("author", "by_name", "captures", "changed", "changes", "instance_count", "silent")
 
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = {} if by_name is None else by_name
@@ -97,7 +82,6 @@ class ServiceTable:
         self.author = Author()  # The author of the current write. Each write has its own object.
 
     def overlaid(self) -> ServiceTable:
-        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
         return copy
@@ -161,10 +145,7 @@ class ServiceTable:
                 return
 
     def remove(self, service: ServiceEntry, last: Record) -> None:
-        """Remove an instance.
-
-        ``last`` is the instance's final record, which contains the reason for the removal.
-        """
+        """Remove an instance. ``last`` is its final record, with the reason for the removal."""
         self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
         self.silent.pop((service.name, last.instance.id), None)
@@ -183,17 +164,10 @@ class ServiceTable:
     def _begin_change(self, service: ServiceEntry, revision: Revision) -> None:
         """Prepare a service for modification by the current log entry."""
         if self.captures:
-            self.keep(service)
+            for capture in self.captures:
+                capture.keep(service.name)
         service.revision = revision
         self.changed[service.name] = None
-
-    def keep(self, service: ServiceEntry) -> None:
-        """Save a copy of a service for all snapshots in progress.
-
-        Call this method before modifying the service.
-        """
-        for capture in self.captures:
-            capture.keep(service.name)
 
 
 def key_of(record: Record) -> InstanceKey:
