@@ -28,8 +28,6 @@ PAUSE_MEMORY_TIMEOUTS: Final = 64
 
 
 class ElectionTimeout:
-    """The election timeout of one member."""
-
     __slots__ = ("_election", "_period_end", "_planned", "_previous_worst", "_worst", "limit")
 
     def __init__(self, election: Ns, planned: Ns = 0) -> None:

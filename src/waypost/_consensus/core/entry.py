@@ -126,7 +126,6 @@ class FrameHeader(msgspec.Struct, frozen=True, gc=False):
 
 
 def encode(index: Index, ballot: Ballot, kind: int, payload: bytes, prev: int) -> Entry:
-    """Create a log entry by encoding ``payload`` as a checksummed frame."""
     if len(payload) > PAYLOAD_BYTES_MAX:
         raise Invalid(
             f"The payload has {len(payload)} bytes, but the limit is {PAYLOAD_BYTES_MAX}. Propose "

@@ -16,8 +16,6 @@ from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A node's name and the address that other nodes use to connect to the node."""
-
     name: str
     address: str  # As host:port. It may be empty in a single-node cluster.
     key: bytes = b""  # The SHA-256 of the node's public key. Empty if the cluster has no secret.

@@ -148,7 +148,6 @@ class Log:
         self._look_for_seal(entries)
 
     def truncate(self, index: Index) -> None:
-        """Remove the entries from ``index`` onward."""
         assert index > self.base, (
             f"Cannot truncate at {index}, because the log starts after {self.base}."
         )

@@ -118,7 +118,6 @@ class PendingProposals:
         self._keep([])
 
     def _keep(self, orphans: list[_Orphan]) -> None:
-        """Replace the list of orphans, and cancel the deadline if none are left."""
         self._orphans = orphans
         if not orphans:
             self.deadline = FOREVER

@@ -58,7 +58,6 @@ class Campaign(msgspec.Struct, eq=False):
     overdue: Campaign | None = None
 
     def is_granted_by(self, promise: Promise) -> bool:
-        """Return True if the response grants a vote, and belongs to this election."""
         return promise.ok and promise.ballot == self.ballot and promise.pre == self.is_pre
 
     def add_vote(self, src: Nid, promise: Promise) -> None:
@@ -138,7 +137,6 @@ class ElectionTimer:
 
     @property
     def is_disk_stalled(self) -> bool:
-        """True if a disk write has been in flight for at least the election timeout."""
         state = self._state
         return state.journal.waited(state.now) >= state.settings.election
 
@@ -453,7 +451,6 @@ class Roles(ABC):
         self._status_is_due = True
 
     def _append_entry(self, kind: int, payload: bytes = b"") -> Index:
-        """Append a new entry in the leader's ballot and return its index."""
         assert self._leader is not None
         log = self._state.log
         entry = encode(log.last + 1, self._leader.ballot, kind, payload, log.chain)

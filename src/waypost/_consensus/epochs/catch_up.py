@@ -59,7 +59,6 @@ class CatchUpSender:
 
     @property
     def deadline(self) -> Ns:
-        """The time at which the next response is due."""
         learners = self.learners
         return min([learner.due for learner in learners.values()]) if learners else FOREVER
 

@@ -68,7 +68,6 @@ class KnownEpochs:
 
     @property
     def newest_number(self) -> int:
-        """The number of the newest known epoch, or 0 if no epoch is known."""
         newest = self.newest
         return newest.number if newest is not None else 0
 

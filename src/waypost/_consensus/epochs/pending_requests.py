@@ -145,7 +145,6 @@ class PendingRequests:
                 self._confirmed.append((request_id, index))
 
     def confirmed_by_leader(self, request_id: RequestId, index: Index) -> None:
-        """Record a local read that the leader has confirmed."""
         self._confirmed.append((request_id, index))
 
     def failed(self, reads: tuple[RequestId, ...]) -> tuple[RequestId, ...]:

@@ -61,9 +61,7 @@ class Disk(Protocol):
         """Open a file, bypassing previously cached pages where possible."""
         ...
 
-    def close(self, file: File) -> None:
-        """Close a file."""
-        ...
+    def close(self, file: File) -> None: ...
 
     def read(self, file: File, offset: int, size: int) -> bytes:
         """Read ``size`` bytes at ``offset``, or fewer if the file ends first."""
@@ -81,9 +79,7 @@ class Disk(Protocol):
         """Rename a file, and replace any file that has the new name."""
         ...
 
-    def unlink(self, name: str) -> None:
-        """Delete a file."""
-        ...
+    def unlink(self, name: str) -> None: ...
 
     def sync_names(self) -> None:
         """Make all file creations, renames and deletions durable."""
@@ -119,7 +115,6 @@ class RealDisk:
         self._keep_reserve()
 
     def _keep_reserve(self) -> None:
-        """Refill the reserve of descriptors as far as possible."""
         with contextlib.suppress(OSError):  # Ignore the error if the process is out of descriptors.
             while len(self._reserve) < _RESERVE:
                 self._reserve.append(os.dup(self._dir))
@@ -250,7 +245,6 @@ def _lock(root: str, file: File) -> File:
 
 
 def lock_holder(file: File) -> str:
-    """Return the process id in a lock file."""
     return read_at(file, 0, 32).decode("ascii", "replace").strip() or "unknown"
 
 

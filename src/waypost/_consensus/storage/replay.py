@@ -113,7 +113,6 @@ class ReplayedLog:
         self.first_changed = min(self.first_changed, index)
 
     def truncate(self, start: Index) -> None:
-        """Remove the entries from ``start`` onward."""
         if start > self.last:
             return
         if start < self.first:
@@ -134,7 +133,6 @@ class ReplayedLog:
         self._checksum_before_first = previous_checksum
 
     def restart_after(self, snap: SnapshotMeta) -> None:
-        """Discard all entries, so that the log continues directly after ``snap``."""
         self.restart_at(snap.index + 1, snap.chain)
 
     def accept_loss_from(self, start: Index) -> None:
@@ -417,7 +415,6 @@ class Replayer:
         return DoubtfulEntries(first=commit + 1, last=last, cause=cause)
 
     def _invalidate_doubtful_entries(self) -> None:
-        """Mark the entries that are still in doubt as faulty."""
         doubtful = self._doubts.take_entries()
         if doubtful is None:
             return

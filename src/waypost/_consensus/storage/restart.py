@@ -128,7 +128,6 @@ def _boot_from(log: ReplayedLog, snap: SnapshotMeta, snap_epoch: Epoch | None) -
 
 
 def _last_index(log: ReplayedLog, snap: SnapshotMeta) -> Index:
-    """Return the last index that the log or the snapshot covers."""
     return max(log.last, snap.index)
 
 

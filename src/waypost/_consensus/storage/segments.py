@@ -250,7 +250,6 @@ class Segments:
         return is_synced and not is_recorded and self.end < self._size
 
     def has_room(self, need: int) -> bool:
-        """Return True if ``need`` more bytes fit in the active segment."""
         return self.end + need <= self._size
 
     def append(self, batch: StoredBatch) -> None:
@@ -279,7 +278,6 @@ class Segments:
         self._notes = notes
 
     def sync(self) -> None:
-        """Make all batches durable."""
         self._disk.sync(self._file)
         self.durable_end = self.end
 
@@ -482,7 +480,6 @@ class Segments:
         return _Spare(name, file, size)
 
     def drop_sealed(self, count: int) -> None:
-        """Delete the ``count`` oldest completed segments."""
         self.delete(name for name, _ in self.sealed[:count])
         del self.sealed[:count]
 

@@ -45,16 +45,12 @@ _SYNC_EVERY_BYTES = 8 << 20  # Small steps prevent one large sync from delaying 
 
 
 class StoredSnapshot(msgspec.Struct, frozen=True):
-    """A complete snapshot."""
-
     snap: SnapshotMeta
     epoch: Epoch  # The newest epoch known when the snapshot was taken.
     chunks: Iterator[bytes]
 
 
 class _Head(msgspec.Struct, frozen=True, gc=False):
-    """The decoded header of a snapshot file."""
-
     snap: SnapshotMeta
     epoch: Epoch | None
     end: int  # The offset of the first chunk.
@@ -360,7 +356,6 @@ def _read_header(disk: Disk, file: File, name: str, cluster: int, node: Nid) -> 
 
 
 def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
-    """Read and verify the header, regardless of which node wrote the file."""
     data = disk.read(file, 0, _HEADER.size)
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise _damaged(name, 0, "this is not a snapshot")

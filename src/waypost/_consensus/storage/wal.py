@@ -45,7 +45,7 @@ def random_id() -> int:
 
 class Wal:
     def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
-        """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
+        """Use ``Wal.open`` to create an instance."""
         log = recovered.log
         self.warnings = recovered.warnings  # The caller should write them to the server log.
         self._segments = segments
