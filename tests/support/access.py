@@ -16,6 +16,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final
+from unittest import mock
 
 import pytest
 
@@ -52,6 +53,11 @@ _is_test: ContextVar[bool] = ContextVar("is_test", default=False)
 def is_secured() -> bool:
     """Return whether the fixtures secure the nodes of the current test."""
     return bool(_identities)
+
+
+def left_open() -> AbstractContextManager[object]:
+    """Return a context in which the fixtures secure no node, whichever test is running."""
+    return mock.patch.dict(_identities, clear=True)
 
 
 def as_node() -> AbstractContextManager[object]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import access
 from tests.system.contract.clusters import Cluster, ThreadedCluster
 from tests.system.contract.engines import ENGINES, Engine
 from waypost._consensus.core.settings import Settings
@@ -109,4 +110,5 @@ def _run_cluster(
     cluster = ThreadedCluster(engine, paths.mktemp(str(engine)), settings)
     cluster.run(cluster.start())
     yield cluster
-    cluster.close()
+    with access.left_open():  # A shared cluster can close during the setup of a secured test.
+        cluster.close()
