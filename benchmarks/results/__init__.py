@@ -54,13 +54,14 @@ def main(arguments: Sequence[str] = ()) -> int:
 def _measure(name: str, rounds: int | None) -> None:
     measure, default_rounds = SECTIONS[name]
     rounds = rounds or default_rounds
-    conditions = (
-        f"Measured on {datetime.datetime.now(datetime.UTC):%Y-%m-%d} at commit {_commit()}, with "
-        f"{os.cpu_count()} cores and {_interpreter()}, in {rounds} rounds."
-    )
+    date = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%d}"
+    commit = _commit()
+    conditions = f"with {os.cpu_count()} cores and {_interpreter()}, in {rounds} rounds"
+
     pages = measure(rounds)
-    for page in pages.keys() & {RESULTS, DOCS}:
-        pages[page] += f"\n\n{conditions}"
+    pages[RESULTS] += f"\n\nMeasured on {date} at commit {commit}, {conditions}."
+    if DOCS in pages:
+        pages[DOCS] += f"\n\nMeasured on {date}, {conditions}."
     print(pages[RESULTS], flush=True)
     write(name, pages)
     write("", headline_pages((ROOT / RESULTS).read_text()))
