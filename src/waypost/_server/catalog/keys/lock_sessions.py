@@ -21,7 +21,6 @@ from waypost._base.protocol.native.commands import (
     Outcome,
     Refused,
 )
-from waypost._server.catalog.access.session_ids import LOCK_SESSION_PREFIX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
@@ -36,10 +35,12 @@ LOCK_DELAY_MS_MAX: Final = 60_000
 # A lock session actually expires after this multiple of its TTL, as in Consul.
 LEASE_TTLS: Final = 2
 
+_SESSION: Final = "holder:"
+
 
 def session_of(lock_session_id: str) -> SessionId:
     """Return the id of the client session that tracks the given lock session's TTL."""
-    return LOCK_SESSION_PREFIX + lock_session_id
+    return _SESSION + lock_session_id
 
 
 def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
@@ -96,8 +97,8 @@ def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
 
 def session_ended(catalog: Catalog, session_id: SessionId) -> None:
     """Close the lock session, if any, that depends on a client session that has just ended."""
-    if session_id.startswith(LOCK_SESSION_PREFIX):
-        _end(catalog, session_id.removeprefix(LOCK_SESSION_PREFIX))
+    if session_id.startswith(_SESSION):
+        _end(catalog, session_id.removeprefix(_SESSION))
 
 
 def close_locks_with_lost_checks(catalog: Catalog, node: NodeName) -> None:
