@@ -185,8 +185,7 @@ def machine_command(target: str, subcommand: str, *ssh_options: str) -> list[str
 
 def _answer_greeting(connection: Connection, greeting: bytes) -> bool:
     """Read up to a machine's greeting, and send it back. Return False if the output has none."""
-    builds = filter(None, map(build_in, connection.incoming))
-    build = next(builds, "")
+    build = next(filter(None, map(build_in, connection.incoming)), "")
     if not build:
         return False
 

@@ -118,8 +118,7 @@ def write_config_and_secret(
 
 def installation_digest(settings: dict[str, Any]) -> str:
     """Return a digest of the unit, the settings and Waypost's files."""
-    unit_without_digest = unit_text(digest="")
-    digest = hashlib.sha256(f"{unit_without_digest}{sorted(settings.items())}".encode())
+    digest = hashlib.sha256(f"{unit_text(digest='')}{sorted(settings.items())}".encode())
     # The version number is not enough, because builds between releases share it.
     package = Path(__file__).parents[2]
     for file in sorted(package.rglob("*")):
@@ -162,7 +161,6 @@ def hand_over_restored_data() -> None:
     owner of the state directory. If that is not the node's user, systemd changes the owner of the
     whole tree. Giving the state directory to root triggers that.
     """
-    state_directory = USUAL_DATA_DIR.parent
     is_data_owned_by_root = USUAL_DATA_DIR.exists() and USUAL_DATA_DIR.stat().st_uid == 0
     if is_data_owned_by_root:
-        os.chown(state_directory, 0, 0)
+        os.chown(USUAL_DATA_DIR.parent, 0, 0)

@@ -159,9 +159,8 @@ class AcceptedPrograms:
 
     def is_starting(self, name: str) -> bool:
         """Return True if an accepted replica has only just started, and has not crashed since."""
-        for state in states_of(
-            self._files.booted_units(name, self._files.accepted()[name])
-        ).values():
+        booted = self._files.booted_units(name, self._files.accepted()[name])
+        for state in states_of(booted).values():
             is_young = state.is_active and state.uptime_s < BOOT_S
             if (state.is_starting or is_young) and not state.restarts:
                 return True
@@ -247,11 +246,7 @@ class AcceptedPrograms:
         systemctl("start", self._units_with_targets(versions))
 
     def try_start(self, names: Collection[str]) -> list[str]:
-        """Start the undamaged programs among ``names``, and ignore failures.
-
-        Returns:
-            The programs that had a unit that was not running.
-        """
+        """Start the undamaged programs among ``names``, and return those with a stopped unit."""
         versions = self.undamaged_versions(names)
         booted = {name: self._files.booted_units(name, versions[name]) for name in versions}
         states = states_of(chain.from_iterable(booted.values()))

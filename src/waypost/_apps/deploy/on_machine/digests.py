@@ -89,7 +89,6 @@ def _digest(
 def _hashed_table(
     program: LocalProgram | FileProgram, all_programs: Mapping[str, FileProgram]
 ) -> dict[str, object]:
-    """Return those keys of a program's table in services.toml that go into the hash."""
     table = dict[str, object]()
     # The keys are sorted, so that the order of their declaration cannot change a version.
     for key, value in sorted(msgspec.structs.asdict(program.table).items()):

@@ -29,11 +29,7 @@ from waypost._apps.deploy.on_machine.stages import Entries
 from waypost._apps.deploy.on_machine.survey import ReleaseFolder
 from waypost._apps.file import differences
 from waypost._apps.file.environments import in_environment
-from waypost._apps.file.files import (
-    DEFAULT_FILE,
-    with_file,
-    without_options_of_apply,
-)
+from waypost._apps.file.files import DEFAULT_FILE, with_file, without_options_of_apply
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.access.mutual_tls import ProtectionRequest
 from waypost._base.protocol.native.applications import (
@@ -129,8 +125,7 @@ class DeployRegistry:
 
         async with self._connect() as registry:
             for name, versions in rejected_versions.items():
-                service = self._declared_names[name]
-                await _refuse_rejected(registry, name, service, versions)
+                await _refuse_rejected(registry, name, self._declared_names[name], versions)
 
         command = self._command(self._file_entries)
         return list(differences.as_lines(command, difference, is_done=False))
@@ -345,10 +340,8 @@ class DeployRegistry:
             # Only "ended" is a success. The other states are "failed", "lost" and "running", and a
             # run whose last report was lost in an outage stays in one of the last two.
             unsuccessful = {run.version for run in job.runs if run.state != "ended"}
-            if job.name not in kept_versions or not unsuccessful:
-                continue
-
-            if unsuccessful.isdisjoint(kept_versions[job.name]):
+            kept = kept_versions.get(job.name)
+            if kept is not None and unsuccessful and unsuccessful.isdisjoint(kept):
                 to_forget.append(job.name)
 
         # The registry forgets a job's runs when its declaration is removed. ``finish`` then
@@ -441,12 +434,11 @@ class DeployRegistry:
     def _own_entries(self, exported: ConfigurationResult) -> Entries:
         """Return those of the exported entries that belong to this application's source."""
         stored = exported.stored.entries()
-
-        entries: Entries = {}
-        for change in exported.changes:
-            if change.owner and change.owner.name == self._release.source:
-                entries[change.key] = stored[change.key]
-        return entries
+        return {
+            change.key: stored[change.key]
+            for change in exported.changes
+            if change.owner and change.owner.name == self._release.source
+        }
 
     async def _apply(self, entries: Entries) -> ConfigurationResult:
         return await self._send("apply", entries)

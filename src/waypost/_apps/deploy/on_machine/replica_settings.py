@@ -84,12 +84,7 @@ class ReplicaSettings:
     ) -> UnitSpec:
         """Return the settings of a replica's unit, choosing its ports.
 
-        Args:
-            name: The program.
-            described: The description of the new version.
-            unit: The name of the replica's unit.
-            number: The replica's number, counting from 1.
-            own_ports: The ports in the replica's existing unit, which it keeps.
+        ``number`` counts from 1. The replica keeps ``own_ports``, which its existing unit has.
         """
         program = self._release.programs[name]
         folder = Path(described.folder)
@@ -131,7 +126,6 @@ class ReplicaSettings:
         if proxy_ports:
             variables[PROXY_PORTS_VARIABLE] = ",".join(map(str, proxy_ports))
 
-        saved_files = self._saved_files(name, described)
         mark = Mark(
             source=self._release.source,
             program=name,
@@ -153,7 +147,7 @@ class ReplicaSettings:
             command=(sys.executable, "-P", "-m", "waypost", "run", *options, program.name),
             variables=variables,
             token_file=str(self._state.token_file(name)),
-            saved_files=saved_files,
+            saved_files=self._saved_files(name, described),
             after=tuple(self._predecessors(name, described)),
             stop_s=program.stop_s,
             volume_user=volume_user,

@@ -128,7 +128,11 @@ def read_release(
         configuration = configuration._replace(entries={}, programs={})
     configuration = in_environment(configuration, environment)
 
-    names = _names_in_record(configuration)
+    # The record names a program without its namespace.
+    names = {
+        full_name: program.identity(namespace="")[0]
+        for full_name, program in configuration.programs.items()
+    }
     prerequisites = order.prerequisites(configuration.programs, {})
 
     python_folder = python_folder_of(root, configuration.source)
@@ -152,13 +156,12 @@ def read_release(
             variables = variables_of(folder, python_folder, account, written)
             programs[name] = _checked(written, configuration, variables, port_claims)
 
-    declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(
         path=folder,
         text=text,
         configuration=configuration,
         specs=specs,
-        declared_names=declared_names,
+        declared_names={name: full_name for full_name, name in names.items()},
         programs=programs,
         env_variables=env_variables,
         python_folder=python_folder,
@@ -176,15 +179,6 @@ def require_application(file: Path, configuration: Configuration, *, needs_progr
 
     if needs_programs and not configuration.programs:
         raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
-
-
-def _names_in_record(configuration: Configuration) -> dict[str, str]:
-    """Return the name that the record has for each program, by its full name."""
-    names = dict[str, str]()
-    for full_name, program in configuration.programs.items():
-        name, _ = program.identity(namespace="")
-        names[full_name] = name
-    return names
 
 
 def variables_of(
@@ -403,12 +397,10 @@ def _checked(
 
 def check_programs(release: ReleaseFolder, files: UnitFiles) -> None:
     """Raise an error if a program's namespace, user, port or schedule cannot be used here."""
+    own_ports = set[int]()
     for mark in files.marks().values():
         if mark.namespace != release.namespace:
             raise namespace_change(release.source, mark.namespace, release.namespace)
-
-    own_ports = set[int]()
-    for mark in files.marks().values():
         own_ports.update(mark.ports)
 
     for name, program in release.programs.items():

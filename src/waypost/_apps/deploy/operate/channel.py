@@ -15,9 +15,10 @@ sends no greeting. Their encoding must therefore stay as it is.
 """
 
 import os
+import select
 import socket
 import sys
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Final
@@ -170,6 +171,16 @@ class Channel:
         if not isinstance(message, kind):
             raise self.connection.garbled()
         return message
+
+    def raw_input(self) -> Iterator[bytes]:
+        """Yield the client's bytes without decoding them, until it ends or falls silent."""
+        descriptor = self.connection.incoming.fileno()
+        while True:
+            readable, _, _ = select.select([descriptor], [], [], connection.SILENCE_S)
+            data = os.read(descriptor, CHUNK_BYTES) if readable else b""
+            if not data:
+                return
+            yield data
 
     def _read_message(self) -> Message:
         try:

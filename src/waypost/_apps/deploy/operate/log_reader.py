@@ -9,7 +9,6 @@ lines. See systemd.journal-fields(7).
 import os
 import queue
 import re
-import select
 import subprocess
 import time
 from collections.abc import Generator, Iterable, Iterator, Mapping
@@ -19,7 +18,7 @@ from typing import IO, Any, Final
 
 import msgspec
 
-from waypost._apps.deploy import connection, systemd_host
+from waypost._apps.deploy import systemd_host
 from waypost._apps.deploy.connection import in_background
 from waypost._apps.deploy.operate.channel import (
     CHUNK_BYTES,
@@ -108,13 +107,9 @@ def serve(channel: Channel) -> None:
             ended.put(None)
 
     def await_silence() -> None:
-        """Discard the client's heartbeats, until they stop or the input ends."""
-        client_input = channel.connection.incoming.fileno()
         with suppress(OSError):
-            while True:
-                readable, _, _ = select.select([client_input], [], [], connection.SILENCE_S)
-                if not readable or not os.read(client_input, CHUNK_BYTES):
-                    break
+            for _heartbeats in channel.raw_input():
+                pass
         ended.put(None)
 
     with readers:

@@ -10,7 +10,6 @@ This module only copies bytes. The command line reaches the unit through the soc
 neither expands nor shows it, and the unit gets no descriptor of root's terminal.
 """
 
-import os
 import queue
 import secrets
 import select
@@ -32,7 +31,6 @@ from waypost._apps.deploy.systemctl import systemctl
 from waypost._apps.file.private_ports import PROXY_PORTS_VARIABLE
 from waypost.errors import Rejected
 
-_ONE_OFF_VERSION: Final = "exec"  # Takes the place of the version in a transient unit's name.
 _STOP_S: Final = 5  # From SIGTERM to SIGKILL. Nobody receives the command's output any more.
 # systemd connects before it starts the unit's process, so only a failed start takes this long.
 _CONNECT_S: Final = 30.0
@@ -54,7 +52,7 @@ def serve(channel: Channel) -> None:
     """Start a unit for the program that the client chooses, and stop it with the connection."""
     assert sys.platform != "win32"
     program = channel.expect(Enter).program
-    unit = f"{program.account}@{_ONE_OFF_VERSION}-{secrets.token_hex(4)}.service"
+    unit = f"{program.account}@exec-{secrets.token_hex(4)}.service"  # "exec" replaces the version.
 
     root = Path("/")
     with neighbors.one_off_ports(root, unit, _unit_text(root, program)) as proxy_ports:
@@ -168,23 +166,20 @@ def _start(program: DeployedProgram, unit: str, proxy_ports: Sequence[int]) -> s
 def _relay(channel: Channel, unit_socket: socket.socket) -> None:
     """Copy both ways, until the unit has ended, or the client has ended or fallen silent."""
     ended = queue.SimpleQueue[None]()
-    client_input = channel.connection.incoming.fileno()
     unit_socket.settimeout(connection.SILENCE_S)  # Give up on a unit that stops reading.
 
     def to_unit() -> None:
         with suppress(OSError):
-            while _wait_readable(client_input, connection.SILENCE_S):
-                data = os.read(client_input, CHUNK_BYTES)
-                if not data:
-                    break
+            for data in channel.raw_input():
                 with suppress(ConnectionError):  # The unit's last output is still on its way.
                     unit_socket.sendall(data)
         ended.put(None)
 
     def from_unit() -> None:
         with suppress(OSError, ValueError):
-            # Wait here and not in ``recv``, because the socket's timeout is meant for sending.
-            while _wait_readable(unit_socket, timeout_s=None):
+            while True:
+                # Wait here and not in ``recv``, because the socket's timeout is meant for sending.
+                select.select([unit_socket], [], [])
                 data = unit_socket.recv(CHUNK_BYTES)
                 if not data:
                     break
@@ -196,9 +191,3 @@ def _relay(channel: Channel, unit_socket: socket.socket) -> None:
     ended.get()
     with suppress(OSError):  # A close would not reach the unit while a thread waits for it.
         unit_socket.shutdown(socket.SHUT_RDWR)
-
-
-def _wait_readable(stream: int | socket.socket, timeout_s: float | None) -> bool:
-    """Wait for data or for the end of the input, and return False after a timeout."""
-    readable, _, _ = select.select([stream], [], [], timeout_s)
-    return bool(readable)

@@ -103,7 +103,7 @@ class Deploy:
         )
 
         self._fleet = fleet
-        self._plan = plan
+        self.plan = plan
         self._writer = RecordWriter(fleet, plan, state, stopping, clock.now)
         self._context = DeployContext(
             fleet=fleet,
@@ -128,17 +128,13 @@ class Deploy:
     def record(self) -> ApplicationRecord:
         return self._writer.record
 
-    @property
-    def plan(self) -> Plan:
-        return self._plan
-
     def describe(self) -> None:
         """Show what ``run`` would change."""
         if self._fleet.is_removal:
             survey = self._fleet.lead_survey
             self._reporter.note(describe_removal(survey.source, survey.namespace))
 
-        for step in self._plan.steps:
+        for step in self.plan.steps:
             report_intention(self._reporter, step)
 
         lines = "The registry would change as follows:", *self._differences
@@ -163,17 +159,17 @@ class Deploy:
             survey = self._fleet.lead_survey
             self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
 
-        for warning in self._plan.warnings:
+        for warning in self.plan.warnings:
             self._reporter.warning(warning)
 
-        record = self._plan.record
+        record = self.plan.record
         if stored.id not in ("", record.id):
             self._reporter.note("The registry has another cluster's record, which is replaced.")
         elif record.deploy > stored.deploy:
             self._reporter.note(
                 "The registry's record is out of date, so a machine's copy replaces it."
             )
-        if self._plan.attempt.is_rollback:
+        if self.plan.attempt.is_rollback:
             self._reporter.note(
                 "This is an earlier release, so the callers switch first, without a canary."
             )
@@ -182,7 +178,7 @@ class Deploy:
 
     def _perform_steps(self) -> bool:
         """Return True if all steps succeed. Otherwise, return to the accepted versions."""
-        canaries = [step.name for step in self._plan.steps if step.is_canary]
+        canaries = [step.name for step in self.plan.steps if step.is_canary]
         self._fleet.lead.prepare_registry(canaries)
 
         try:
@@ -193,7 +189,11 @@ class Deploy:
         except Failed as failure:
             step = self._schedule.current
             assert step is not None
-            self._after_failed_version(step, failure)
+            self._report_failure(step, failure)
+            self._abort_rollout(step, failure)
+            self._withdraw(step)
+            if failure.result == "rejected":
+                self._reporter.note("To deploy this release anyway, without canaries, add --now.")
             return False
         except WaypostError as error:
             self._show_error(error)
@@ -214,12 +214,12 @@ class Deploy:
                 record_id=self._writer.record.id,
                 version_key=version_key if name in self._fleet.trusted else "",
                 is_copy=name in self._fleet.copies,
-                revision=self._plan.attempt.release.revision,
+                revision=self.plan.attempt.release.revision,
                 staying=tuple(
-                    step.name for step in self._plan.steps if name in step.running_old_version
+                    step.name for step in self.plan.steps if name in step.running_old_version
                 ),
-                kept=tuple(step.name for step in self._plan.steps if step.keeps_version(name)),
-                stale_tokens=stale_tokens(self._fleet, self._plan.record, name),
+                kept=tuple(step.name for step in self.plan.steps if step.keeps_version(name)),
+                stale_tokens=stale_tokens(self._fleet, self.plan.record, name),
                 folders=tuple(release.folder for release in releases),
             )
             for program, cause in machine.begin(beginning).items():
@@ -263,7 +263,7 @@ class Deploy:
 
     def _finish_removal(self) -> bool:
         """Record the application's end, and return True if nothing of it remains in force."""
-        source = self._plan.record.source
+        source = self.plan.record.source
         try:
             self._writer.complete(self._shipping)
             self._end_absent_machines()
@@ -298,10 +298,9 @@ class Deploy:
         for warning in outcome.warnings:
             self._reporter.warning(warning)
 
-        folders = list[str]()
-        for machine in self._fleet.machines.values():
-            folders += machine.folders()
-        folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
+        machines = self._fleet.machines.values()
+        in_use = [folder for machine in machines for folder in machine.folders()]
+        folders = [folder for folder in in_use if not is_shipped(folder)]  # The user owns these.
         if folders or not self._shipping:
             self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
 
@@ -319,7 +318,7 @@ class Deploy:
         that the new release has made irrelevant.
         """
         jobs = dict[str, list[str]]()
-        for step in self._plan.steps:
+        for step in self.plan.steps:
             if step.kind != "job" or step.spec is None:  # A job without a spec is being removed.
                 continue
 
@@ -329,28 +328,18 @@ class Deploy:
                 versions.update(step.versions.values())
             # The new version of a scheduled job may not have run yet, so the failures of earlier
             # versions still count. After a rollback, they do not.
-            if step.spec.is_scheduled and not self._plan.attempt.is_rollback:
+            if step.spec.is_scheduled and not self.plan.attempt.is_rollback:
                 versions.update(self._writer.record.programs[step.name].history)
             jobs[step.name] = sorted(versions)
         return jobs
 
     # After a failure
 
-    def _after_failed_version(self, step: Step, failure: Failed) -> None:
-        """Explain why a step's new version has failed, and then withdraw."""
-        self._report_failure(step, failure)
-        self._abort_rollout(step, failure)
-        self._withdraw(step)
-
-        if failure.result == "rejected":
-            self._reporter.note("To deploy this release anyway, without canaries, add --now.")
-
     def _withdraw(self, failed: Step | None) -> None:
         """Return to the accepted versions on every machine that can still be reached.
 
         ``failed`` is the step that was running, or None if no step had begun.
         """
-        machines = self._fleet.machines.values()
         done = self._releaser.done
 
         # A step without batches changes no machine, so it has no version to judge.
@@ -362,7 +351,7 @@ class Deploy:
         for step in unjudged:
             self._attempt(partial(self._releaser.splits.share_among, step, step.old_versions))
         self._schedule.wait_for(self._releaser.end_trials())
-        results = [self._attempt(machine.withdraw) for machine in machines]
+        results = [self._attempt(machine.withdraw) for machine in self._fleet.machines.values()]
         is_complete = all(results)
 
         # A machine that could not withdraw may still run a new version. That version needs its
@@ -370,7 +359,7 @@ class Deploy:
         if is_complete:
             for step in unjudged:
                 self._attempt(partial(self._cancel_rollout, step))
-            for step in self._plan.steps:
+            for step in self.plan.steps:
                 self._attempt(partial(self._resume, step))
             self._attempt(lambda: self._fleet.lead.restore_registry([step.name for step in done]))
 
@@ -398,8 +387,7 @@ class Deploy:
                     'its table, as in volumes = ["storage"] or temporary = ["tmp", "log"].'
                 )
 
-        unused = self._fleet.surveys[failure.machine].unused_variables
-        if unused:
+        if unused := self._fleet.surveys[failure.machine].unused_variables:
             self._reporter.note(
                 f"No program gets these variables of {self._fleet.env_file}, because no table "
                 f"names them under env: {', '.join(unused)}."
@@ -429,8 +417,7 @@ class Deploy:
 
     def _resume(self, step: Step) -> None:
         """Run a program with data on its old machines again, unless it has left them."""
-        has_removal_begun = step.name in self._releaser.removed
-        if has_removal_begun:
+        if step.name in self._releaser.removed:  # Its removal has begun.
             return
 
         for machine in step.leaving:  # The machines from which the step would remove the program.

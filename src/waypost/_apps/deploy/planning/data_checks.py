@@ -33,12 +33,7 @@ def data_problems(
 ) -> Iterator[str]:
     """Yield a sentence for each way in which a program would not keep its data folder.
 
-    Args:
-        fleet: The machines, of which only the surveys are used.
-        name: The program.
-        before: The machines on which it has data now.
-        after: The machines on which it would have data.
-        is_removed: Whether the deploy removes the program.
+    It has data on the machines ``before`` now, and would have data on the machines ``after``.
     """
     if before and before != after:
         change = _change_of(before, after, is_removed=is_removed)

@@ -77,13 +77,8 @@ def survey_fleet(
 ) -> Fleet:
     """Lock the machines, collect their surveys, and check that these agree with the lead's.
 
-    Args:
-        machines: The machines, with the lead first.
-        folder: The path of the release on each of them.
-        holder: The description of this deploy for its locks, or None to take no lock.
-        environment: The value of ``--namespace``, or "" for production.
-        is_removal: Whether the machines treat the file as empty, apart from the application's name.
-        placements: The machines of some programs, which replace those in the file.
+    The lead comes first. ``holder`` describes this deploy for its locks, or is None to take no
+    lock. The machines pass the other arguments to ``read_release``.
     """
     names = [each.open_release(folder, environment, is_removal, placements) for each in machines]
     by_name = locked(names, machines, holder)

@@ -36,7 +36,7 @@ def is_forward(record: ApplicationRecord, folder: str) -> bool:
 
 def is_overtaken(record: ApplicationRecord, folder: str) -> bool:
     """Return True if a release newer than an accepted one has run a job since the last removal."""
-    accepted = [release.folder for release in record.releases if release.is_accepted]
+    accepted = record.accepted_folders
     if folder not in accepted:
         return False
 

@@ -10,17 +10,11 @@ from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._base.protocol.native.applications import ApplicationRecord
 
 
-def was_accepted(fleet: Fleet, record: ApplicationRecord) -> bool:
-    """Return True if a deploy of this release has succeeded before."""
-    folder = fleet.lead_survey.folder
-    return any(release.is_accepted and release.folder == folder for release in record.releases)
-
-
 def placements(
     fleet: Fleet, record: ApplicationRecord, without: Collection[str]
 ) -> dict[str, tuple[str, ...]]:
     """Return the machines for each program of an earlier release that names one in ``without``."""
-    if not was_accepted(fleet, record):
+    if fleet.lead_survey.folder not in record.accepted_folders:
         return {}
 
     machines = dict[str, tuple[str, ...]]()

@@ -54,13 +54,7 @@ def make_plan(
 ) -> Plan:
     """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
-    Args:
-        fleet: The machines, of which only the surveys are used.
-        record: The application's record.
-        leaves_data: The programs whose data the user allows to be left behind (``--leave-data``).
-        anyway: Whether the user allows changes in an already deployed folder (``--anyway``).
-        skips_canaries: Whether every new version only has to become healthy (``--now``).
-        restarted: The programs to start again even if nothing has changed (``--restart``).
+    Of the fleet, only the surveys are used. ``DeployOptions`` describes the other arguments.
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet, record)
@@ -151,7 +145,7 @@ def _check_placement(fleet: Fleet, record: ApplicationRecord) -> None:
                 continue
 
             fix = "If the machine is lost, remove it from 'machines'."
-            if lost_machines.was_accepted(fleet, record):
+            if fleet.lead_survey.folder in record.accepted_folders:
                 fix = f"If the machine is lost, add --without {machine}."
             elif environment_of(fleet.lead_survey.source):
                 variable = "${HOSTS:-" + ",".join(spec.machines) + "}"
@@ -287,11 +281,11 @@ class _Planner:
         relocations = recorded.relocations if recorded else 0
         versions = self._versions_of(step, relocations)
 
-        damaged_folders = set[str]()
-        for machine, accepted in step.old.items():
-            would_stay = versions.get(machine) == restarts.original_of(accepted.version)
-            if would_stay and step.name in self._fleet.surveys[machine].damaged:
-                damaged_folders.add(accepted.folder)
+        damaged_folders = {
+            accepted.folder
+            for machine, accepted in _staying(step, versions).items()
+            if step.name in self._fleet.surveys[machine].damaged
+        }
 
         folder = self._attempt.release.folder
         if damaged_folders == {folder}:
@@ -313,18 +307,17 @@ class _Planner:
         rejected = self.record.rejections.get(step.name, ())
         known = {restarts.original_of(version) for version in (*accepted, *rejected)}
 
-        versions = dict[str, str]()
-        for machine, local in self._local_specs(step.name).items():
-            versions[machine] = versioning.version_name(
+        return {
+            machine: versioning.version_name(
                 local, key, known, revision=revision, relocations=relocations
             )
-        return versions
+            for machine, local in self._local_specs(step.name).items()
+        }
 
     def _is_uprooted(self, step: Step) -> bool:
         """Return True, with a warning, if a version would stay in a folder that was replaced."""
-        for machine, accepted in step.old.items():
-            would_stay = step.versions.get(machine) == restarts.original_of(accepted.version)
-            if would_stay and step.name in self._fleet.surveys[machine].uprooted:
+        for machine, accepted in _staying(step, step.versions).items():
+            if step.name in self._fleet.surveys[machine].uprooted:
                 self.warnings.append(
                     f"{machine}: {accepted.folder} or the data folder of {step.name} was replaced, "
                     "so it restarts."
@@ -347,13 +340,11 @@ class _Planner:
 
         The machines take turns in batches, each of which starts its replicas together.
         """
-        local_specs = self._local_specs(step.name)
-
         batches = list[list[str]]()
         batch_of_version = dict[str, list[str]]()
         paused = list[str]()
         stops_first = False
-        for machine, local in local_specs.items():
+        for machine, local in self._local_specs(step.name).items():
             version = step.versions[machine]
             before = step.old.get(machine)
             if not local.replicas:
@@ -376,7 +367,6 @@ class _Planner:
                 stops_first = True
 
         why_no_canary = self._why_no_canary(step)
-
         return step._replace(
             batches=batches,
             paused=tuple(paused),
@@ -392,7 +382,7 @@ class _Planner:
         known = versioning.known_versions(step._replace(old=tried), self.record)
         judged = {restarts.original_of(version) for version in known}
         wanted = {restarts.original_of(version) for version in step.versions.values()}
-        is_new = any(version not in judged for version in wanted)
+        is_new = not wanted <= judged
         wants_canary = any(local.is_canary for local in self._local_specs(step.name).values())
 
         if self._attempt.is_rollback:
@@ -531,12 +521,20 @@ def _originals(versions: Iterable[str]) -> str:
     return listed(map(restarts.original_of, versions))
 
 
+def _staying(step: Step, versions: Mapping[str, str]) -> dict[str, AcceptedVersion]:
+    """Return the installed versions that equal the wanted ones, apart from restarts, by machine."""
+    return {
+        machine: accepted
+        for machine, accepted in step.old.items()
+        if versions.get(machine) == restarts.original_of(accepted.version)
+    }
+
+
 def _has_lost_its_name(step: Step) -> bool:
     """Return True if a renamed machine's replicas would share their ids with a new machine's."""
     return step.kind == "service" and any(
         accepted.machine != machine and accepted.machine in step.versions
-        for machine, accepted in step.old.items()
-        if step.versions.get(machine) == restarts.original_of(accepted.version)
+        for machine, accepted in _staying(step, step.versions).items()
     )
 
 

@@ -123,11 +123,7 @@ class Releaser:
                 yield from self._await_drain(program, machines)
 
     def await_left_out_machines(self, names: Collection[str]) -> Waiting[list[str]]:
-        """Wait for some programs to stop on the machines that are left out.
-
-        Returns:
-            The machines on which any of them still runs after the timeout.
-        """
+        """Wait for some programs to stop on the absent machines. Return those that time out."""
         deadline_s = self._clock.now() + self._timeout_s
 
         while late := self._still_running(names):
@@ -201,8 +197,14 @@ class Releaser:
     def _take_wave(self, first: Step) -> list[_Passed]:
         """Return the services to accept now. One that has crashed fails in its own turn."""
         self._require_no_crash(first)
-        others = [step for step, _ in self._passed.values() if step is not first]
-        wave = first, *self._without_crash(others)
+        self._polled.clear()  # The others share one new request to each machine.
+
+        wave = [first]
+        for step, _ in self._passed.values():
+            if step is first:
+                continue
+            if all(self._poll(step, machine).state != "failed" for machine in step.changing):
+                wave.append(step)
         return [self._passed.pop(step.name) for step in wave]
 
     def _accept_services(self, wave: Sequence[_Passed]) -> None:
@@ -225,8 +227,10 @@ class Releaser:
 
     def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
         """Say how a service's new version was accepted, if it has one."""
-        if not step.is_canary:
-            verdicts = [_without_earlier_rollout(verdict) for verdict in verdicts]
+        if not step.is_canary:  # A verdict with a phase then describes an earlier deploy's rollout.
+            verdicts = [
+                Verdict(verdict.state) if verdict.phase else verdict for verdict in verdicts
+            ]
 
         passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
         if passed:
@@ -383,9 +387,8 @@ class Releaser:
         The deploy cannot reach those machines. The program stops there by itself when it sees the
         record, and must have done so before it starts anywhere else.
         """
-        will_start = step.starts_replicas or bool(step.superseded)
-        may_run_elsewhere = bool(self._writer.stopping)
-        if not (will_start and may_run_elsewhere):
+        will_start = step.starts_replicas or step.superseded
+        if not (will_start and self._writer.stopping):
             return
 
         late = yield from self.await_left_out_machines([step.name])
@@ -427,8 +430,7 @@ class Releaser:
         deadline_s = self._clock.now() + BOOT_S
 
         while True:
-            any_instance = list[str]()
-            verdict = self._fleet.lead.verdict(step.name, version, any_instance)
+            verdict = self._fleet.lead.verdict(step.name, version, [])  # Any instance will do.
             if verdict.state not in ("unknown", "unhealthy"):
                 return
 
@@ -440,8 +442,7 @@ class Releaser:
 
     def _forget_attempt(self, step: Step, version: str) -> Waiting[None]:
         """Keep the calls of an earlier attempt from counting against a version's new start."""
-        lead = self._fleet.lead
-        needs_new_canary = lead.forget_attempt(step.name, version, step.is_canary)
+        needs_new_canary = self._fleet.lead.forget_attempt(step.name, version, step.is_canary)
         if not needs_new_canary:
             return
 
@@ -557,15 +558,6 @@ class Releaser:
     def _require_no_crash(self, step: Step) -> None:
         """Raise ``Failed`` if a new replica has ended, even one that has already passed."""
         self._trial_states(step, step.changing)
-
-    def _without_crash(self, steps: Iterable[Step]) -> list[Step]:
-        """Return the steps whose new replicas have not ended, with one request to each machine."""
-        self._polled.clear()
-        return [
-            step
-            for step in steps
-            if all(self._poll(step, machine).state != "failed" for machine in step.changing)
-        ]
 
     def _trial_states(
         self, step: Step, machines: Iterable[str], *, is_poll: bool = False
@@ -711,11 +703,3 @@ def _waiting_text(step: Step, machines: Iterable[str]) -> str:
     if step.stops_first:
         return f"It starts on {', '.join(machines)} once the old version has stopped."
     return f"It is starting on {', '.join(machines)}."
-
-
-def _without_earlier_rollout(verdict: Verdict) -> Verdict:
-    """Drop the details of a rollout from the verdict on a version that had no canary this time.
-
-    If such a verdict has a phase, it describes the rollout of an earlier deploy.
-    """
-    return Verdict(verdict.state) if verdict.phase else verdict

@@ -10,7 +10,7 @@ folders.
 """
 
 from collections import Counter
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,11 +21,6 @@ from waypost._base.protocol.native.applications import (
     ApplicationState,
     Placement,
     RecordedProgram,
-)
-
-_UNVERIFIED_RENAME: Final = (
-    "If {new} is {old} under a new name, that restarts its programs. To avoid it, give the machine "
-    "its old name, deploy once, and then rename it."
 )
 
 
@@ -69,7 +64,10 @@ def recognize(fleet: Fleet, record: ApplicationRecord, state: ApplicationState) 
             copies.append(name)
             notes.append(f"{name} has the units of {other}, so it gets its own in their place.")
             if is_free and not _ids_differ(survey):
-                notes.append(_UNVERIFIED_RENAME.format(old=other, new=name))
+                notes.append(
+                    f"If {name} is {other} under a new name, that restarts its programs. To avoid "
+                    "it, give the machine its old name, deploy once, and then rename it."
+                )
 
     return Recognition(fleet._replace(surveys=surveys, copies=tuple(copies)), record, notes)
 

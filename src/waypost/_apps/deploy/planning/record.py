@@ -32,8 +32,6 @@ _REJECTIONS_MAX: Final = 10  # Per service. The registry remembers as many.
 # Limits the removed programs, the rejected services, and the retired machines of a program.
 _NAMES_MAX: Final = 50
 _JOBS_MAX: Final = 200  # The one-time jobs to remember. This allows a new name in each release.
-
-
 _ID_BYTES: Final = 8  # Enough that the records of two clusters never have the same id.
 
 
@@ -183,17 +181,18 @@ def attempt_of(
 ) -> Attempt:
     """Return a folder's revision, and whether its deploy is a rollback or has changed files.
 
-    ``surveys`` has each machine's report, which compares the folder's files with those of its
-    previous deploy there.
-
-    Raises:
-        Rejected: The folder was accepted with other files, and ``anyway`` is not set.
+    Raise ``Rejected`` if the folder was accepted with other files, and ``anyway`` is not set.
     """
-    release = _release_of(record, folder) or _unrecorded_release(folder, surveys)
+    release = _release_of(record, folder, surveys)
     if is_removal:  # A removal runs none of the folder's files.
         return Attempt(release, is_rollback=False, is_changed=False)
 
-    comparisons = _comparisons_with(release.revision, surveys)
+    comparisons = {
+        machine: survey.comparison
+        for machine, survey in surveys.items()
+        # A machine may have missed the folder's latest revision.
+        if survey.comparison and survey.comparison.revision == release.revision
+    }
     if release.is_accepted and not anyway:
         _refuse_changed_files(folder, comparisons)
 
@@ -202,31 +201,19 @@ def attempt_of(
     return Attempt(replace(release, revision=revision), _is_rollback(record, folder), is_changed)
 
 
-def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | None:
+def _release_of(
+    record: ApplicationRecord, folder: str, surveys: Mapping[str, Survey]
+) -> RecordedRelease:
+    """Return a folder's entry in the record, or else a new one."""
     for release in record.releases:
         if release.folder == folder:
             return release
-    return None
 
-
-def _unrecorded_release(folder: str, surveys: Mapping[str, Survey]) -> RecordedRelease:
-    """Return the entry for a folder that the record does not have.
-
-    The record may have been lost, but a folder's revision must not go back. The revision is
-    therefore taken from the deploy's first machine, which has a node and is always trusted.
-    """
-    first_survey = next(iter(surveys.values()))
-    revision = first_survey.comparison.revision if first_survey.comparison else 0
+    # The record may have been lost, but a folder's revision must not go back. The revision is
+    # therefore taken from the lead, which has a node and is always trusted.
+    lead = next(iter(surveys.values()))
+    revision = lead.comparison.revision if lead.comparison else 0
     return RecordedRelease(folder=folder, revision=revision)
-
-
-def _comparisons_with(revision: int, surveys: Mapping[str, Survey]) -> dict[str, Comparison]:
-    """Return the comparisons by machine, except where a machine has missed the given revision."""
-    comparisons = dict[str, Comparison]()
-    for machine, survey in surveys.items():
-        if survey.comparison and survey.comparison.revision == revision:
-            comparisons[machine] = survey.comparison
-    return comparisons
 
 
 def _refuse_changed_files(folder: str, comparisons: Mapping[str, Comparison]) -> None:
@@ -250,17 +237,15 @@ def _is_change(comparison: Comparison, release: RecordedRelease) -> bool:
 
 def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
     """Return True if a folder is an accepted release that is older than one that is running now."""
-    accepted = [release.folder for release in record.releases if release.is_accepted]
+    accepted = record.accepted_folders
     if folder not in accepted:
         return False
 
     # Programs run from the current folder, if any, and from those of unfinished deploys.
     running = [other for other in (record.current, *record.unfinished) if other]
-    for other in running:
-        is_newer = other not in accepted or accepted.index(other) > accepted.index(folder)
-        if is_newer:
-            return True
-    return False
+    return any(
+        other not in accepted or accepted.index(other) > accepted.index(folder) for other in running
+    )
 
 
 # Keeping the record small
@@ -306,9 +291,7 @@ def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, Reco
         retired = _latest(program.retired, _NAMES_MAX)
         shortened = replace(program, retired=retired, history=program.history[-count:])
 
-        is_running = bool(program.machines)
-        has_stored_files = bool(program.data or program.volumes)
-        if is_running or has_stored_files:
+        if program.machines or program.data or program.volumes:
             deployed[name] = shortened
         elif retired:
             removed[name] = shortened

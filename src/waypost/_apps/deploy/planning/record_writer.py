@@ -206,9 +206,8 @@ class RecordWriter:
 
     def retire_old_machines(self, step: Step) -> None:
         """Forbid a program on all machines but its new ones, even if they boot or return."""
-        leaving = [
-            name for name in self._ensure_program(step).machines if name not in step.versions
-        ]
+        program = self._ensure_program(step)
+        leaving = [name for name in program.machines if name not in step.versions]
 
         # Do this even if ``leaving`` is empty. A machine may run the program without a placement,
         # if an earlier deploy was interrupted before it could record the acceptance.

@@ -138,12 +138,9 @@ def describe_withdrawal(
 ) -> Iterator[str]:
     """Yield one sentence for each thing that the operator must know after a failure.
 
-    Args:
-        failed: The step that has failed, or None if none had begun.
-        done: The steps whose new version at least one machine has accepted.
-        suspended: The programs that were stopped on the machines that they leave.
-        log: The command that shows the log of the failed step.
-        is_complete: Whether all machines have returned to their accepted versions.
+    ``failed`` is None if no step had begun, and ``log`` is the command that shows its log.
+    ``Releaser`` describes ``done`` and ``suspended``. With ``is_complete``, all machines have
+    returned to their accepted versions.
     """
     begun = list(done)
     if failed is not None and failed not in done:
@@ -154,12 +151,9 @@ def describe_withdrawal(
             verb = "runs again" if has_stopped else "still runs"
             yield f"{failed.name} {listed(failed.old_versions)} {verb}."
 
-    updated = [step.name for step in done if not step.runs_once]
-    if updated:
+    if updated := [step.name for step in done if not step.runs_once]:
         yield f"These programs are already new: {', '.join(updated)}."
-
-    jobs = [step.name for step in begun if step.runs_once]
-    if jobs:
+    if jobs := [step.name for step in begun if step.runs_once]:
         yield f"Nothing undoes the work of {', '.join(jobs)}."
 
     if failed is not None:

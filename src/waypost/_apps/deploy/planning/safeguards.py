@@ -27,7 +27,6 @@ from waypost.errors import Invalid, Rejected, did_you_mean
 
 # How long a lost machine's programs may take to fall silent, which is three default leases.
 _SILENCE_S: Final = 30.0
-
 _POLL_S: Final = 1.0
 
 
@@ -120,7 +119,7 @@ def check_location(record: ApplicationRecord, folder: str) -> None:
 
     Its file was then probably copied for another application, whose ``source`` nobody changed.
     """
-    accepted = [release.folder for release in record.releases if release.is_accepted]
+    accepted = record.accepted_folders
     current = record.current or next(reversed(record.unfinished), "")
     if not current or folder in (*accepted, *record.unfinished):
         return
@@ -211,8 +210,7 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
             "deploy without --restart."
         )
 
-    others = set(record.unfinished) - {folder}
-    if others:
+    if others := set(record.unfinished) - {folder}:
         raise Rejected(
             f"Some programs already run from {listed(others)}, and this deploy would roll them "
             "back. First finish that deploy or roll it back, without --restart."

@@ -55,10 +55,7 @@ class Step(NamedTuple):
 
     @property
     def changing(self) -> list[str]:
-        machines = list[str]()
-        for batch in self.batches:
-            machines += batch
-        return machines
+        return [machine for batch in self.batches for machine in batch]
 
     @property
     def unchanged(self) -> list[str]:
@@ -126,10 +123,7 @@ class Step(NamedTuple):
 
     @property
     def old_prerequisites(self) -> list[str]:
-        names = list[str]()
-        for accepted in self.old.values():
-            names += accepted.prerequisites
-        return names
+        return [name for accepted in self.old.values() for name in accepted.prerequisites]
 
     @property
     def old_versions(self) -> set[str]:

@@ -145,6 +145,8 @@ class Build:
         """
         self._root = root
         self._source = source
+        self._unit = _unit_of(source)
+        self._cache = _cache_of(root, source)
         self._folder = Path(folder)
         self._search_path = search_path_of(self._folder, python_folder_of(root, source))
         self._timeout_s = timeout_s
@@ -169,8 +171,7 @@ class Build:
             return self._result
 
         self._read(_POLL_S)
-        unit = _unit_of(self._source)
-        state = states_of([unit])[unit]
+        state = self._unit_state()
         if state.main_pid:
             return BuildState("running", self._output.take())
 
@@ -189,11 +190,13 @@ class Build:
         if self._result is None:
             self._result = BuildState("failed", why="The build was stopped. Deploy again.")
 
+    def _unit_state(self) -> UnitState:
+        return states_of([self._unit])[self._unit]
+
     def _start(self, script: bytes) -> int:
         """Start the unit, and return the descriptor from which to read its output."""
         assert sys.platform != "win32"
 
-        unit = _unit_of(self._source)
         user = pwd.getpwnam(units.builder_of(self._source))
         home = str(units.cache_folder(user.pw_name))
         if user.pw_dir != home:  # Java and ssh ignore $HOME.
@@ -202,12 +205,12 @@ class Build:
 
         # The firewall's rules apply only to the users that have a claim.
         claim = units.claim_text(units.Mark(self._source, "build"), user.pw_name)
-        self._cleanup.enter_context(neighbors.one_off_ports(self._root, unit, claim))
+        self._cleanup.enter_context(neighbors.one_off_ports(self._root, self._unit, claim))
 
         streams = _streams_folder(self._root, self._source)
         self._cleanup.enter_context(
             subprocess.Popen(
-                ["/bin/sh", "-c", _WATCHER, "sh", streams, unit],
+                ["/bin/sh", "-c", _WATCHER, "sh", streams, self._unit],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
@@ -228,15 +231,14 @@ class Build:
         # A command that fails at once can fail the start. The next poll reports that.
         started = host.run(*self._start_command(streams), check=False)
         (streams / "input").unlink()
-        if started.returncode and not states_of([unit])[unit].exists:
+        if started.returncode and not self._unit_state().exists:
             reason = " ".join(started.stderr.split())
             raise Rejected(f"The build cannot start ({reason}). Fix that, and deploy again.")
         return pipe
 
     def _start_command(self, streams: Path) -> list[str]:
         builder = units.builder_of(self._source)
-        cache = _cache_of(self._root, self._source)
-        tools = tool_variables("build", self._folder, cache)
+        tools = tool_variables("build", self._folder, self._cache)
         settings = (
             *_SETTINGS,
             f"User={builder}",
@@ -246,14 +248,14 @@ class Build:
             f"RuntimeMaxSec={self._timeout_s:.3f}",
             f"StandardInput=file:{streams}/input",
             f"StandardOutput=file:{streams}/output",
-            f"Environment=HOME={cache}",
+            f"Environment=HOME={self._cache}",
             f"Environment=PATH={self._search_path}",
             *(f"Environment={name}={value}" for name, value in tools.items()),
         )
         return [
             "systemd-run",
             "--quiet",
-            f"--unit={_unit_of(self._source)}",
+            f"--unit={self._unit}",
             f"--description=The build of {self._source}",
             *(f"--property={setting}" for setting in settings),
             "/bin/sh",
@@ -302,12 +304,11 @@ class Build:
 
     def _take_back(self) -> str:
         """Make the folder root's again. Return why it cannot be a release, or "" if it can."""
-        unit = _unit_of(self._source)
-        if not states_of([unit])[unit].has_ended:
-            return f"The build's processes do not end. See 'systemctl status {unit}'."
+        if not self._unit_state().has_ended:
+            return f"The build's processes do not end. See 'systemctl status {self._unit}'."
 
         try:
-            seal(self._folder, _cache_of(self._root, self._source))
+            seal(self._folder, self._cache)
             now = _protected_files(self._folder, self._source)
         except Rejected as error:
             return self._output.shown(error.message)

@@ -126,7 +126,7 @@ class Receiver(Machine):
                 return self.releases.folders()
 
         copy = self._state.record_copy()
-        return [release.folder for release in copy.releases if release.is_accepted] if copy else []
+        return copy.accepted_folders if copy else []
 
     def store_key(self, key: str) -> None:
         """Replace the stored secret for hashes."""

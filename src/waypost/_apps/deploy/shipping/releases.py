@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from waypost._apps.deploy import manifests, units
 from waypost._apps.deploy import systemd_host as host
@@ -159,10 +160,8 @@ class Releases:
             _create_mount_point(folder, env_file_name(environment_of(self._source)))
             self._state.manifests.store_shipped(folder, copy.entries, is_built=claim.has_build)
             host.run("sync", "--file-system", str(folder))
-            self._store_claim(
-                name,
-                msgspec.structs.replace(claim, is_complete=True, configuration=copy.configuration),
-            )
+            claim = replace(claim, is_complete=True, configuration=copy.configuration)
+            self._store_claim(name, claim)
         self._copy = None
         self._new_name = ""
 
@@ -244,7 +243,7 @@ class Releases:
 
         claim = self._claim(name)
         if claim and claim.is_complete:
-            self._store_claim(name, msgspec.structs.replace(claim, is_complete=False))
+            self._store_claim(name, replace(claim, is_complete=False))
 
         if os.path.lexists(folder):
             host.delete_tree(folder)

@@ -5,11 +5,11 @@ the machines have, and take only the application's name from the project.
 """
 
 import hashlib
-import queue
 import shlex
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
 from contextlib import suppress
 from functools import partial
 from pathlib import Path, PurePosixPath
@@ -154,10 +154,8 @@ class Shipment:
         deploy = Deploy(list(self._machines.values()), self._folder, self._reporter, options)
 
         # The deploy also consults the other machines' copies of the record.
-        if (deploy.record.variables, deploy.record.current) != (
-            self._record.variables,
-            self._record.current,
-        ):
+        known = self._record
+        if (deploy.record.variables, deploy.record.current) != (known.variables, known.current):
             raise Rejected(
                 "The registry and the first machine have missed a deploy. Begin --ssh with a "
                 "machine that had a node in the latest deploy."
@@ -374,7 +372,7 @@ class Shipment:
 
     def _delete_failed_releases(self, name: str, *, will_build: bool) -> None:
         """Free their space. A failed build's result may be at fault, so this one is built again."""
-        accepted = [release.folder for release in self._record.releases if release.is_accepted]
+        accepted = self._record.accepted_folders
         for machine in self._machines.values():  # The record may be out of date.
             accepted += machine.accepted_releases(self._record.deploy)
 
@@ -480,9 +478,9 @@ class Shipment:
                 self._reporter.note(f"Deleted old releases: {names}")
 
         # After a failed write, either the old record or the new one may be in force.
-        in_force = (
-            [record.variables] if has_succeeded else [record.variables, self._record.variables]
-        )
+        in_force = [record.variables]
+        if not has_succeeded:
+            in_force.append(self._record.variables)
         for machine in machines.values():
             machine.keep_variables(in_force)
         if has_succeeded:
@@ -588,27 +586,17 @@ def _on_each[T](
     An executor would make Ctrl-C wait for its threads, which end only with their connections.
     """
 
-    def run(name: str, outcome: queue.SimpleQueue[tuple[T] | Exception]) -> None:
+    def run(name: str, future: Future[T]) -> None:
         try:
-            outcome.put((work(name, machines[name]),))
+            future.set_result(work(name, machines[name]))
         except Exception as error:  # noqa: BLE001  (the caller raises it)
-            outcome.put(error)
+            future.set_exception(error)
 
-    outcomes = {name: queue.SimpleQueue[tuple[T] | Exception]() for name in machines}
-    for name, outcome in outcomes.items():
-        in_background(run, name, outcome)
+    futures = {name: Future[T]() for name in machines}
+    for name, future in futures.items():
+        in_background(run, name, future)
 
-    received = list[tuple[T] | Exception]()
-    for outcome in outcomes.values():
-        while True:
-            with suppress(queue.Empty):
-                received.append(outcome.get(timeout=PROGRESS_S))
-                break
+    for future in futures.values():
+        while wait([future], PROGRESS_S).not_done:
             show_wait()
-
-    results = list[T]()
-    for result in received:
-        if isinstance(result, Exception):
-            raise result
-        results += result
-    return results
+    return [future.result() for future in futures.values()]

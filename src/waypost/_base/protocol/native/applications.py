@@ -141,6 +141,11 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     variables: Annotated[str, since(V2)] = ""
 
     @property
+    def accepted_folders(self) -> list[str]:
+        """The accepted releases, in the order of their first acceptance."""
+        return [release.folder for release in self.releases if release.is_accepted]
+
+    @property
     def is_removed(self) -> bool:
         """Whether the latest deploy that has changed any program was a complete removal."""
         return self.completed > 0 and not self.current and not self.unfinished
