@@ -18,18 +18,12 @@ from waypost._base.net.http import grpc
 from waypost._base.net.http.stream import Header, Part, Request, Response, StreamError, index_of
 from waypost._base.net.os_errors import failure_reason
 from waypost._base.os.log_limit import LogLimit
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import log
 from waypost._base.protocol.access.mutual_tls import CHECK_CLOCKS
 from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.balance.outcome import Outcome
 
-log = SafeLogger("waypost.client")
-
 LOG_EVERY_S: Final = 10.0  # Per type of warning, so that failing calls cannot flood the log.
-_NO_FILES: Final = (
-    "The proxy cannot accept connections, because it has too many open files. Raise its limit with "
-    "'ulimit -n'."
-)
 
 # The HTTP status of each type, and the outcome of an attempt that ends with it.
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
@@ -96,7 +90,10 @@ class LoopErrors:
         if error_number not in (errno.EMFILE, errno.ENFILE):
             loop.default_exception_handler(context)
         elif self._log_limit.admit("files", monotonic()):
-            log.warning(_NO_FILES)
+            log.warning(
+                "The proxy cannot accept connections, because it has too many open files. Raise "
+                "its limit with 'ulimit -n'."
+            )
 
 
 class ProxyError(Exception):
@@ -226,10 +223,8 @@ class VisitorErrors:
 
     def __init__(self, upstream: str) -> None:
         self._upstream = upstream
-
         # The references of the current interval, by the type and then the text of the error.
         self._references: dict[str, dict[str, str]] = {}
-
         self._began_s = -inf
 
     def mask(self, error: ProxyError) -> ProxyError:

@@ -99,12 +99,8 @@ def _with_safe_trailers[H: Head](part: Part[H]) -> Part[H]:
     """Return a part without the trailers that could override a header of the proxy."""
     for name, _ in part.trailers:
         if name.lower() in _NOT_IN_TRAILERS:
-            return Part(
-                part.head,
-                part.data,
-                is_last=True,
-                trailers=without(part.trailers, _NOT_IN_TRAILERS),
-            )
+            trailers = without(part.trailers, _NOT_IN_TRAILERS)
+            return Part(part.head, part.data, is_last=True, trailers=trailers)
     return part
 
 
@@ -135,36 +131,26 @@ class Forwarder:
     ``send`` attaches it, and ``detach`` is due when both messages are complete, or when the stream
     fails, is aborted or becomes a tunnel. While no attempt is attached, the request is only
     buffered.
-
-    Attributes:
-        size: The number of bytes of the request's body that have arrived.
-        kept_bytes_max: The largest body that is kept for a retry. A gRPC call raises this limit.
-        call: The call, or None once it has ended.
-        attached: The attached attempt, or None if there is none at the moment.
-        has_whole_upload: Whether the whole request has arrived.
-        is_half_closed: Whether the caller has closed its sending side.
-        awaits_continue: Whether the caller waits for the status 100 before it sends its body.
-        mask: Logs an error and removes its details, or None if the caller may see them.
     """
 
     request: Request
+    # Logs an error and removes its details, or None if the caller may see them.
     mask: Callable[[ProxyError], ProxyError] | None = None
-    kept_bytes_max = RETRY_BYTES_MAX
+    kept_bytes_max = RETRY_BYTES_MAX  # A gRPC call raises this limit.
 
     def __init__(self, caller: ServerStream, handler: Handler) -> None:
         self.caller = caller
         self._handler = handler
-        self.call: Call | None = None
+        self.call: Call | None = None  # None once it has ended.
         self.attached: Attempt | None = None
-        self.size = 0
+        self.size = 0  # The bytes of the request's body that have arrived.
 
         self.has_whole_upload = False
-        self.is_half_closed = False
-        self.awaits_continue = False
+        self.is_half_closed = False  # The caller has closed its sending side.
+        self.awaits_continue = False  # The caller sends its body only after the status 100.
 
         # The body so far. It is discarded once an attempt sends more than `kept_bytes_max`.
         self._body: list[bytes] = []
-
         self._trailers: Sequence[Header] = ()
 
         self._task: asyncio.Task[None] | None = None
@@ -346,28 +332,19 @@ class Attempt:
     - The proxy moves the caller away from the instance (``reset``): The instance is not blamed.
 
     Before the response begins, the call itself reports the outcome, as after ``time_out``.
-
-    Attributes:
-        response: The head of the final response, once it has arrived.
-        status: The HTTP status of that response, or 0 until then.
-        sent_s: The time at which the latest part of the request was sent.
-        has_whole_response: Whether the whole response has arrived.
-        error: The reason why the stream has failed.
-        open_body: Takes the outcome of an accepted response that is still in progress.
-        tunnel: The tunnel that has taken over both connections after an upgrade.
     """
 
     _head_part: Part[Response]  # The response's head, which is held until the call accepts it.
-    tunnel: CallTunnel | None = None
+    tunnel: CallTunnel | None = None  # Has taken over both connections after an upgrade.
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
         self.forwarder = forwarder
         self.instance = instance
-        self.response: Response | None = None
-        self.status = 0
+        self.response: Response | None = None  # The head of the final response.
+        self.status = 0  # Its HTTP status, or 0 until it has arrived.
         self.error: StreamError | None = None
         self.open_body: OpenBody | None = None
-        self.sent_s = 0.0
+        self.sent_s = 0.0  # When the latest part of the request was sent.
         self._received_s = 0.0  # When the latest part of an unfinished response arrived.
         self.has_whole_response = False
         self._had_slow_caller = False
@@ -534,8 +511,7 @@ class Attempt:
 
         cause = cause_of(self.describe_ending(by))
         if cause == "wait":  # The caller has stopped waiting. A long silence counts as a stall.
-            silent_s = monotonic() - self._received_s
-            body.abandon(silent_s)
+            body.abandon(monotonic() - self._received_s)
         elif cause == "deadline":  # Only the attempt's duration counts against the instance.
             body.expire()
         elif cause == "instance":  # The attempt counts as a failure.

@@ -7,22 +7,21 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import cache, partial
 from time import monotonic
-from typing import Final, Self
+from typing import Self
 
 from waypost._apps.proxy.errors import LoopErrors
 from waypost._apps.proxy.outbound.callers import NewCaller
-from waypost._apps.proxy.outbound.port import LocalPort, log
+from waypost._apps.proxy.outbound.port import LocalPort
 from waypost._apps.proxy.outbound.tcp_call import TcpCaller
 from waypost._apps.proxy.outbound.upstreams import BACKLOG, Upstream
 from waypost._base.net.connection import keep_freed_buffers
 from waypost._base.net.event_loop import new_event_loop
 from waypost._base.os.open_files import raise_files_max
+from waypost._base.os.safe_logging import log
 from waypost._client.calls.balancer import Balancer, router_of
 from waypost._client.calls.instance_pools import SWEEP_S
 from waypost._client.lifecycle.settings import DRAIN_S, LOOK_S, STREAM_S
 from waypost.errors import WaypostError
-
-_HAS_FAILED: Final = "The proxy has failed. Start the command again, and report the logged error."
 
 
 class Proxy:
@@ -40,11 +39,7 @@ class Proxy:
         allowed_hosts: Sequence[str] = (),
         tls_context: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        """Store the settings.
-
-        ``tls_context`` is called for each new connection. By default, instances are verified with
-        the system's CAs.
-        """
+        """``tls_context`` is called for each new connection. The default has the system's CAs."""
         self._upstreams = upstreams
         self._router = router_of(balancer)
         self._allowed_hosts = allowed_hosts
@@ -83,7 +78,8 @@ class Proxy:
         except BaseException as error:  # noqa: BLE001
             log.error("The proxy has stopped because of an unexpected error.", exc_info=error)
             if not self.ended.done():
-                self.ended.set_exception(WaypostError(_HAS_FAILED))
+                why = "The proxy has failed. Start the command again, and report the logged error."
+                self.ended.set_exception(WaypostError(why))
 
     async def _serve(self) -> None:
         servers: list[asyncio.Server] = []

@@ -15,8 +15,8 @@ from math import ceil, inf
 from time import monotonic, time
 from typing import Final, NamedTuple
 
-from waypost._apps.proxy.errors import log
 from waypost._base.decoding import UNDECODABLE
+from waypost._base.os.safe_logging import log
 from waypost._base.os.tasks import wait_for_event
 from waypost._base.protocol.access.holder_certificates import identity_of_name, is_current
 from waypost._base.protocol.access.mutual_tls import (
@@ -81,16 +81,7 @@ def _least_important(seen: dict[_Key, _Seen]) -> _Key:
 
 
 class Authorizer:
-    """The admission of one service, and the callers that have been seen.
-
-    Attributes:
-        admission: The latest admission, or None before the first one.
-        error: The error of the latest poll, or None if it has succeeded.
-        is_settled: An event that is set after the first poll, even if that has failed.
-        instance: The id and the incarnation of the instance, once it is registered.
-        bypasses: The ports on which other machines can reach the program without the proxy.
-        is_open_to_neighbors: Whether the rules of a deploy should protect the program, but do not.
-    """
+    """The admission of one service, and the callers that have been seen."""
 
     def __init__(
         self,
@@ -115,9 +106,9 @@ class Authorizer:
         # The connection to the registry at the time of the latest write to the cache.
         self._saved_connection: object = None
         self._saved_s = -inf  # The wall-clock time of that write.
-        self.admission = self._load()
-        self.error: WaypostError | None = None
-        self.is_settled = asyncio.Event()
+        self.admission = self._load()  # None before the first one.
+        self.error: WaypostError | None = None  # That of the latest poll.
+        self.is_settled = asyncio.Event()  # Set after the first poll, even if that has failed.
 
         self._is_due = asyncio.Event()  # Ends the wait between two polls early.
         self._next_poll = asyncio.Event()  # Set at the end of the next poll that begins.
@@ -127,8 +118,12 @@ class Authorizer:
         # The recent callers with a certificate, the oldest first.
         self._identities: dict[_Key, _Seen] = {}
         self._addresses: dict[_Key, _Seen] = {}  # The recent plaintext callers, the oldest first.
+
+        # The id and the incarnation of the instance, once it is registered.
         self.instance: tuple[InstanceId, int] = "", 0
+        # The ports on which other machines can reach the program without the proxy.
         self.bypasses: tuple[int, ...] = ()
+        # Whether the rules of a deploy should protect the program, but do not.
         self.is_open_to_neighbors = False
 
     @property

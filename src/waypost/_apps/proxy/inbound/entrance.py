@@ -14,7 +14,7 @@ from math import inf
 from time import monotonic
 from typing import Final
 
-from waypost._apps.proxy.errors import LOG_EVERY_S, ProxyError, log, response_of
+from waypost._apps.proxy.errors import LOG_EVERY_S, ProxyError, response_of
 from waypost._apps.proxy.inbound.admission import Authorizer, Peer
 from waypost._apps.proxy.inbound.program import Program
 from waypost._base.net.connection import Connection, Connections
@@ -25,6 +25,7 @@ from waypost._base.net.http.stream import HTTP2_PREFACE, Part, Request, ServerSt
 from waypost._base.net.os_errors import failure_reason
 from waypost._base.net.tunnel import Tunnel, TunnelEnd
 from waypost._base.os.log_limit import LogLimit
+from waypost._base.os.safe_logging import log
 from waypost._base.protocol.access import mutual_tls
 from waypost._base.protocol.access.call_grants import how_to_grant
 from waypost._base.protocol.calls.call_target import MISDIRECTED, REJECTED_HEADER
@@ -172,35 +173,24 @@ class _Responder:
 
 
 class AdmittedEnd(TunnelEnd):
-    """A caller's connection.
+    """A caller's connection."""
 
-    Attributes:
-        peer: The caller, once it is admitted. It is checked again whenever the permissions change.
-        is_reported: Whether the proxy reports the caller to the registry while it is connected.
-    """
-
+    # Set once the caller is admitted. It is checked again whenever the permissions change.
     peer: Peer | None = None
-    is_reported = False
+    is_reported = False  # Whether the registry hears of the caller while it is connected.
 
 
 class Entrance:
-    """The state and the steps that the connections to one inbound proxy share.
+    """The state and the steps that the connections to one inbound proxy share."""
 
-    Attributes:
-        context: The server's TLS context, which a renewal replaces.
-        issuers: The subjects of the roots that it trusts.
-        program: The program, or None while the proxy does not listen.
-        spares: The idle TLS connections that outbound proxies may reuse.
-    """
-
-    context: ssl.SSLContext
+    context: ssl.SSLContext  # A renewal of the certificate replaces it.
 
     def __init__(self, authorizer: Authorizer) -> None:
         self.authorizer = authorizer
         self.connections = Connections()
-        self.issuers = set[object]()
-        self.program: Program | None = None
-        self.spares = set[Connection]()
+        self.issuers = set[object]()  # The subjects of the roots that the context trusts.
+        self.program: Program | None = None  # None while the proxy does not listen.
+        self.spares = set[Connection]()  # The idle TLS connections that outbound proxies may reuse.
         self._loop = asyncio.get_running_loop()
         self._waiting_handshakes = deque[asyncio.Future[None]]()
         self._log_limit = LogLimit(1, LOG_EVERY_S)
@@ -309,8 +299,7 @@ class _LingeringTunnel(Tunnel):
         if self._timer is not None:
             self._timer.cancel()
 
-        is_sink_the_caller = sink is not self._server
-        caller_may_send = is_sink_the_caller and not sink.has_eof
+        caller_may_send = sink is not self._server and not sink.has_eof
         if not caller_may_send or monotonic() >= self._lingers_until_s:
             super().pass_end(origin, sink)
             return

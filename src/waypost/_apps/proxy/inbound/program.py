@@ -21,17 +21,12 @@ Probe = Callable[[], Awaitable[bytes]]
 
 
 class LocalRoute(NamedTuple):
-    """The way from an inbound proxy to its program.
+    """The way from an inbound proxy to its program."""
 
-    Attributes:
-        source: The local address from which the proxy connects, or "" for any. Many programs give a
-            caller from a loopback address more rights than a remote one.
-        host: The IP address on which the program listens.
-        port: The program's port.
-    """
-
+    # The local address from which the proxy connects, or "" for any. Many programs give a caller
+    # from a loopback address more rights than a remote one.
     source: str
-    host: str
+    host: str  # An IP address.
     port: int
 
     async def connect(self) -> socket.socket:
@@ -98,18 +93,10 @@ async def find_route(sources: Iterable[str], hosts: Iterable[str], port: int) ->
 
 
 class Program(NamedTuple):
-    """The program behind an inbound proxy.
-
-    Attributes:
-        route: The way to reach it.
-        authority: The host and port of the instance.
-        target: The instance's name in a refusal, which lets a Waypost caller try another instance.
-        open_paths: The paths that anyone may request.
-        probes: The health check for each secret path.
-    """
+    """The program behind an inbound proxy."""
 
     route: LocalRoute
-    authority: str
-    target: str
+    authority: str  # The host and port of the instance.
+    target: str  # The instance's name in a refusal, which lets a Waypost caller try another one.
     open_paths: Collection[bytes]
-    probes: Mapping[bytes, Probe]
+    probes: Mapping[bytes, Probe]  # By secret path.

@@ -98,7 +98,7 @@ class InboundProxy:
                     idle_deadline_s = monotonic() + _IDLE_S
                 elif _closes_once_flushed(connection):
                     connection.close()
-            await asyncio.sleep(LOOK_S)  # This is a short polling interval.
+            await asyncio.sleep(LOOK_S)
 
         for connection in list(connections):
             connection.reset_now()
@@ -166,13 +166,9 @@ class InboundProxy:
                 connection.close_if_unused()
                 if connection.is_peer_gone():
                     connection.time_out()
-                elif isinstance(connection, AdmittedEnd):
-                    self._keep_reporting(connection)
-
-    def _keep_reporting(self, caller: AdmittedEnd) -> None:
-        """Keep a connected caller among the recent callers, which the registry is told about."""
-        if caller.is_reported and caller.peer is not None:
-            self.authorizer.note_caller(caller.peer)
+                elif isinstance(connection, AdmittedEnd) and connection.is_reported:
+                    assert connection.peer is not None
+                    self.authorizer.note_caller(connection.peer)
 
 
 def _closes_once_flushed(connection: Connection) -> bool:

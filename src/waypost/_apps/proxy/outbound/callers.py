@@ -32,15 +32,6 @@ _LARGE_HEAD_BYTES: Final = 8_000
 # How long a new connection may be silent before a warning. HTTP clients send a request at once.
 _SILENT_S: Final = 3.0
 
-_SILENT_CALLER: Final = (
-    "A caller has connected, but has sent no HTTP request. If it speaks another protocol, such as "
-    "MySQL, write the upstream with tcp://."
-)
-_TLS_CALLER: Final = (
-    "A caller has started TLS, but the local port has none. Switch the caller's TLS off. If the "
-    "instances need TLS, write the upstream with https:// or grpcs://."
-)
-
 
 class HttpHandler:
     """Starts the calls for the requests on one connection to a local port."""
@@ -89,8 +80,7 @@ class HttpHandler:
         fields = request.by_name
         is_rpc = request.has_body and fields.get(b"content-type", b"").startswith(_RPC_TYPES)
 
-        is_http2 = pools is port.http2_pools
-        if is_http2:
+        if pools is port.http2_pools:
             if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):
                 forwarder.run_task(watch_health(port, route, forwarder))
                 return
@@ -125,14 +115,22 @@ class NewCaller(Connection):
 
     def _warn_if_silent(self) -> None:
         if self in self.open_connections and not self._port.has_had_request:
-            self._port.warn(bad_request(_SILENT_CALLER))
+            why = (
+                "A caller has connected, but has sent no HTTP request. If it speaks another "
+                "protocol, such as MySQL, write the upstream with tcp://."
+            )
+            self._port.warn(bad_request(why))
 
     def data_received(self, data: bytes) -> None:
         self._input += data
         if self._input.startswith(HTTP2_PREFACE):
             serve_http2(self._port, self, self._input)
         elif is_tls_hello(self._input):
-            self._port.warn(bad_request(_TLS_CALLER))
+            why = (
+                "A caller has started TLS, but the local port has none. Switch the caller's TLS "
+                "off. If the instances need TLS, write the upstream with https:// or grpcs://."
+            )
+            self._port.warn(bad_request(why))
             self.close()
         elif not (HTTP2_PREFACE.startswith(self._input) or may_become_tls_hello(self._input)):
             handler = HttpHandler(self._port, self.local_address, self._port.http1_pools)

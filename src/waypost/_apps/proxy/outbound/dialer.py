@@ -35,17 +35,13 @@ _LATE_HELLOS_MAX: Final = 2
 
 
 class Dialer:
-    """Opens the connections of one local port.
-
-    Attributes:
-        spares: The connections that can carry another use, as an ordered set with the newest last.
-    """
+    """Opens the connections of one local port."""
 
     def __init__(self, connections: Connections, tls_context: Callable[[], ssl.SSLContext]) -> None:
         self._connections = connections
         self._tls_context = tls_context
         self._loop = asyncio.get_running_loop()
-        self.spares: dict[_ToInboundProxy, None] = {}
+        self.spares: dict[_ToInboundProxy, None] = {}  # An ordered set, with the newest last.
 
     async def dial[C: Connection](
         self,

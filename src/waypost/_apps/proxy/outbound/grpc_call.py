@@ -50,16 +50,11 @@ _WEB_CONTENT_TYPES: Final = b"application/grpc-web", connect.CONTENT_TYPE
 
 
 class GrpcAttempt(Attempt):
-    """An attempt that reads the gRPC status of its response.
+    """An attempt that reads the gRPC status of its response."""
 
-    Attributes:
-        grpc_status: The status of a complete response. It is None if the response has an HTTP
-            error instead, or if gRPC-Web has compressed it.
-        expires_s: The time from which the caller's deadline may have expired.
-    """
-
+    # That of a complete response. None if that has an HTTP error, or if gRPC-Web has compressed it.
     grpc_status: grpc.Status | None = None
-    expires_s = inf
+    expires_s = inf  # From this time, the caller's deadline may have expired.
     _has_message = False
 
     def on_part(self, part: Part[Response]) -> None:
@@ -174,11 +169,6 @@ class GrpcCall(HttpCall):
        method wraps that in a ``_StatusError``, so that the usual rules for retries apply. If no
        response arrives, ``error_of`` describes the failure instead.
     3. After a failure, the call either returns to step 1, or gives up and calls ``result``.
-
-    Attributes:
-        _timeout_s: The timeout that the caller has stated, or infinity.
-        _expires_s: The time from which that timeout counts as expired, or infinity. A failure
-            after that time is attributed to the deadline, whatever its direct cause is.
     """
 
     is_grpc = True
@@ -210,6 +200,7 @@ class GrpcCall(HttpCall):
             self.wanted_port = port.grpc_port
 
         self._timeout_s = timeout_s
+        # A failure after this time is attributed to the deadline, whatever its direct cause is.
         self._expires_s = inf
         if timeout_s < inf:
             margin_s = min(_DEADLINE_MARGIN_S, timeout_s / 10)

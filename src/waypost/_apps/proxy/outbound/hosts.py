@@ -25,16 +25,10 @@ _URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)
 _SIGNED_URL: Final = re.compile(rb"(?i)[?&]x-(?:amz|goog)-signature=")
 _NAME_CHARS_MAX: Final = 253  # The longest DNS name. An error cuts a name there.
 _NO_PORT: Final = 0
-_GATEWAY_HEADERS: Final = frozenset(
-    (
-        b"forwarded",
-        b"via",
-        b"x-forwarded-for",
-        b"x-forwarded-host",
-        b"x-forwarded-proto",
-        b"x-real-ip",
-    )
-)
+_GATEWAY_HEADERS: Final = frozenset((
+    b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto",
+    b"x-real-ip",
+))  # fmt: skip
 
 
 class Hosts:
@@ -45,7 +39,7 @@ class Hosts:
         # The name without the suffix is allowed too, unless a dot could make it a public domain.
         short = service.removesuffix(".waypost")
         self._service_names = (service,) if "." in short else (service, short)
-        self._local = local
+        self._local_host, self._local_port = local
         self._allowed = allowed
         # The latest `Host` that has named the proxy. Most callers never send another.
         self._own_host: bytes | None = None
@@ -82,8 +76,7 @@ class Hosts:
         if not name:
             raise bad_request("The request has no valid Host. Send exactly one Host header.")
 
-        _, local_port = self._local
-        names_proxy = self._is_local(name) and port in (_NO_PORT, local_port)
+        names_proxy = self._is_local(name) and port in (_NO_PORT, self._local_port)
         if names_proxy or name in self._service_names:
             self._own_host = host
             return "proxy"
@@ -98,8 +91,7 @@ class Hosts:
         ``Host`` alone cannot decide that, because a visitor can send "localhost" through a gateway.
         """
         headers = request.by_name
-        local_host, _ = self._local
-        if not is_loopback(local_host) or not _GATEWAY_HEADERS.isdisjoint(headers):
+        if not is_loopback(self._local_host) or not _GATEWAY_HEADERS.isdisjoint(headers):
             return True
         if headers.get(b"sec-fetch-site") == b"cross-site":
             return True
@@ -114,9 +106,7 @@ class Hosts:
         if address.is_loopback:
             # Browsers do not trust other spellings, such as an IPv4 address that is mapped to IPv6.
             return name == str(address)
-
-        local_host, _ = self._local
-        return name == local_host
+        return name == self._local_host
 
     def _require_allowed(self, header: str, name: str) -> None:
         if not any(fnmatchcase(name, pattern) for pattern in self._allowed):

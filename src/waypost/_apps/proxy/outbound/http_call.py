@@ -44,12 +44,6 @@ class HttpCall(ProxyCall[Attempt]):
     ``start`` picks the first step, and ``_take_step`` carries out each step. An attempt gets a
     connection in ``_begin_attempt`` and sends the request in ``_send``. Its response or failure
     arrives in ``on_result``. The call ends in ``_respond``, ``_give_up`` or ``cancel``.
-
-    Attributes:
-        pool: The connections to the instance of the latest attempt.
-        started: The result of ``begin`` for the current attempt.
-        attempt: The current attempt, once its request has been sent.
-        timers: The timers of the current attempt, by their purpose.
     """
 
     # CPython stores at most 30 ordinary attributes compactly. With more, every access is slower.
@@ -59,7 +53,7 @@ class HttpCall(ProxyCall[Attempt]):
     )  # fmt: skip
 
     status_field = "status"
-    pool: Pool
+    pool: Pool  # The connections to the instance of the latest attempt.
     _connection: ClientConnection
 
     # Each of these keeps its default unless the call meets that special case.
@@ -94,9 +88,9 @@ class HttpCall(ProxyCall[Attempt]):
         self._host_names_proxy = names_proxy
         request = forwarder.request
         self.request = request
-        self.started: StartedCall | None = None
-        self.attempt: Attempt | None = None
-        self.timers: dict[str, asyncio.TimerHandle] = {}
+        self.started: StartedCall | None = None  # The result of `begin` for the current attempt.
+        self.attempt: Attempt | None = None  # The current one, once its request has been sent.
+        self.timers: dict[str, asyncio.TimerHandle] = {}  # Those of that attempt, by purpose.
         self.needs_tls = port.needs_tls
 
         length = request.by_name.get(b"content-length")

@@ -19,7 +19,7 @@ from waypost._apps.proxy.outbound.upstreams import Upstream
 from waypost._base.net.connection import Connection, Connections
 from waypost._base.net.keepalive import SILENCE_S
 from waypost._base.os.log_limit import LogLimit
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import log
 from waypost._base.protocol.calls.destinations import GrpcPort
 from waypost._base.protocol.schemes import TLS_SCHEMES
 from waypost._client.calls.instance_pools import InstancePools
@@ -28,15 +28,8 @@ from waypost._client.calls.router import CallRouter
 from waypost._client.consumer.service import LiveService
 from waypost.errors import WaypostError
 
-log = SafeLogger("waypost.client")
-
 # The number of cached `Hosts`. A port on all interfaces has any number of local addresses.
 _LOCAL_ADDRESSES_MAX: Final = 16
-
-_PEER_IS_GONE: Final = (
-    "Resetting a connection for %s, because %s has been silent for %d s. If the network has long "
-    "interruptions, set keep_connections for the service."
-)
 
 
 class LocalPort:
@@ -165,7 +158,11 @@ class LocalPort:
     def _warn_of_silent_peer(self, connection: Connection) -> None:
         if self._log_limit.admit("gone", monotonic()):
             peer, *_ = connection.transport.get_extra_info("peername") or ("its peer",)
-            log.warning(_PEER_IS_GONE, self.upstream.host, peer, SILENCE_S)
+            log.warning(
+                "Resetting a connection for %s, because %s has been silent for %d s. If the "
+                "network has long interruptions, set keep_connections for the service.",
+                self.upstream.host, peer, SILENCE_S,
+            )  # fmt: skip
 
     def _close_outdated_spares(self, service: LiveService) -> None:
         """Close the spares to the instances that are draining or gone."""

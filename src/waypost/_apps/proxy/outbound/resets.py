@@ -16,12 +16,12 @@ from math import inf
 from time import monotonic, monotonic_ns
 from typing import Final
 
-from waypost._apps.proxy.errors import log
 from waypost._apps.proxy.forward import Attempt, CallTunnel
 from waypost._base.net.connection import Connections
 from waypost._base.net.host_port import join_host_port
 from waypost._base.net.keepalive import SILENCE_S, UNACKNOWLEDGED_S, is_unacknowledged
 from waypost._base.os.log_limit import LogLimit
+from waypost._base.os.safe_logging import log
 from waypost._base.protocol.overrides import is_maintenance
 from waypost._base.protocol.routing.preference import REJECTED, tier_of
 from waypost._base.protocol.routing.queries import matching
@@ -77,13 +77,10 @@ class Arrivals:
 
     Such an arrival can be the first sign of a failover. The health check of the dead primary may
     time out 20 s after that of its successor has passed.
-
-    Attributes:
-        latest_s: The time of the latest arrival.
     """
 
     def __init__(self) -> None:
-        self.latest_s = -inf
+        self.latest_s = -inf  # The time of the latest arrival.
         # The ids of the healthy instances at the latest update, or None before the first one.
         self._healthy: set[str] | None = None
 
@@ -149,9 +146,8 @@ class Resetter:
         """Time out the connections to a silent machine, if the registry also suggests a failure."""
         # A connection to an instance has a label, which is the pair (service, instance).
         labeled = [connection for connection in connections if connection.label is not None]
-        labels = [connection.label for connection in labeled]
         now_s = monotonic()
-        self._update_arrivals({service for service, _ in labels}, now_s)
+        self._update_arrivals({connection.label[0] for connection in labeled}, now_s)
 
         for connection in labeled:
             service, instance = connection.label

@@ -37,25 +37,12 @@ from waypost._client.consumer.service import StartedCall
 # gets the cause instead of a reset. A JVM that has just started needs that long.
 _PREFACE_S: Final = 0.5
 
-_HTTP2_IN_TUNNEL: Final = (
-    "A caller speaks HTTP/2 to %s through tcp://, so all of its calls go to one instance. To "
-    "balance each call, write the upstream without tcp://."
-)
-_TLS_IN_TUNNEL: Final = (
-    "A caller has started TLS to %s. The proxy passes the whole connection to one instance. "
-    "For gRPC, switch the caller's TLS off. For another protocol, write the upstream with tcp://."
-)
-
 
 class TcpCaller(TunnelEnd):
-    """A caller's TCP connection, which is one call unless it turns out to be HTTP/2.
+    """A caller's TCP connection, which is one call unless it turns out to be HTTP/2."""
 
-    Attributes:
-        mode: How the connection is served. "undecided" becomes "http2" if the caller sends the
-            preface. It becomes "tunnel" if the caller sends anything else, or if the tunnel calls
-            ``rule_out_http2``. With ``tcp://``, the mode is "tunnel" from the start.
-    """
-
+    # "undecided" becomes "http2" if the caller sends the preface. It becomes "tunnel" if the caller
+    # sends anything else, or if the tunnel has to begin copying. tcp:// starts as "tunnel".
     mode: Literal["undecided", "tunnel", "http2"]
     _task: asyncio.Task[None]
 
@@ -91,13 +78,16 @@ class TcpCaller(TunnelEnd):
     def _warn_of_unbalanced_protocol(self, first_bytes: bytes) -> None:
         upstream = self._port.upstream
         if first_bytes.startswith(HTTP2_PREFACE) and not upstream.detects_http2:
-            self._port.log_once(_HTTP2_IN_TUNNEL)
+            self._port.log_once(
+                "A caller speaks HTTP/2 to %s through tcp://, so all of its calls go to one "
+                "instance. To balance each call, write the upstream without tcp://."
+            )
         elif not upstream.scheme and is_tls_hello(first_bytes):
-            self._port.log_once(_TLS_IN_TUNNEL)
-
-    def rule_out_http2(self) -> None:
-        """Stop looking for a preface, because the tunnel has to begin copying."""
-        self.mode = "tunnel"
+            self._port.log_once(
+                "A caller has started TLS to %s. The proxy passes the whole connection to one "
+                "instance. For gRPC, switch the caller's TLS off. For another protocol, write the "
+                "upstream with tcp://."
+            )
 
     def _switch_to_http2(self, received: bytes) -> None:
         """Cancel the TCP call, and hand the connection over to a server for HTTP/2."""
@@ -198,13 +188,11 @@ class _TcpTunnel(CallTunnel):
     ) -> None:
         super().__init__(caller, server, open_body)
         self._port = port
+        self._caller = caller
         # Whether the instance has sent nothing so far, and the caller has not given up.
         self._awaits_first_response = True
-
         # The time of the caller's latest data during that wait, or None before any.
         self._caller_sent_s: float | None = None
-
-        self._caller = caller
 
     def copy(self) -> None:
         """Pass on the input of both sides, unless the caller may still switch to HTTP/2."""
@@ -216,7 +204,7 @@ class _TcpTunnel(CallTunnel):
             if may_serve_http2 and not has_ended:  # Hold back its settings until the caller speaks.
                 server.set_reading(not server.input)
                 return
-            caller.rule_out_http2()
+            caller.mode = "tunnel"
         super().copy()
 
     def discard(self) -> None:
