@@ -27,20 +27,11 @@ def split_host_port(address: str) -> tuple[str, int]:
 
 
 def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
-    """Validate an untrusted ``host:port`` address, and split it into its host and port.
+    """Split an untrusted ``host:port`` address, or raise ``ValueError`` for the invalid part.
 
-    Args:
-        text: The address. An IPv6 host may be written without brackets, as in Dubbo URLs. In that
-            case, the text after the last colon is treated as the port only if ``default_port`` is
-            None.
-        default_port: The port to use if the address has no port. If None, the address must include
-            a port.
-
-    Returns:
-        The host without brackets, and the port.
-
-    Raises:
-        ValueError: The address is malformed. The message identifies the invalid part.
+    The address must have a port if ``default_port`` is None. An IPv6 host may be written without
+    brackets, as in Dubbo URLs. The text after its last colon is then the port only if
+    ``default_port`` is None.
     """
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")

@@ -99,10 +99,7 @@ def operator_connection_string(data_dir: Path) -> str:
 
 
 def find_operator_connection_string() -> str:
-    """Return an operator connection string from a node on this machine.
-
-    Return an empty string if no local node grants access to the current user.
-    """
+    """Return an operator connection string from a local node, or "" if none grants access."""
     if not HAS_OPERATOR_SOCKET:
         return ""
     links = sorted(_links().glob(f"{_network()}-*")) if _is_private(_links()) else []

@@ -35,11 +35,7 @@ def number(field: int, value: int) -> bytes:
 
 
 def chosen(field: int, value: int) -> bytes:
-    """Encode an integer field that is part of a ``oneof``.
-
-    The field is written even if its value is zero, because its presence indicates which ``oneof``
-    field is set.
-    """
+    """Encode an integer field of a ``oneof``. Even zero is written, to show which field is set."""
     return varint(field << 3 | _VARINT) + varint(value)
 
 
@@ -72,9 +68,7 @@ class FieldValues:
         end = len(encoded)
         while at < end:
             if fields_max == 0:
-                raise ProtocolViolation(
-                    "The protobuf message has too many fields. Check that the port is correct."
-                )
+                raise _violation("has too many fields")
             fields_max -= 1
 
             key, at = _varint_at(encoded, at)
@@ -85,19 +79,13 @@ class FieldValues:
             elif kind == _BYTES:
                 size, at = _varint_at(encoded, at)
                 if at + size > end:
-                    raise ProtocolViolation(
-                        "The protobuf message ends in the middle of a field. Check that the port "
-                        "is correct."
-                    )
+                    raise _violation("ends in the middle of a field")
                 self._octets.setdefault(field, []).append(encoded[at : at + size])
                 at += size
             elif kind in (_FIXED32, _FIXED64):
                 at += 4 if kind == _FIXED32 else 8
             else:
-                raise ProtocolViolation(
-                    f"The protobuf message has a field of unknown wire type {kind}. Check "
-                    "that the port is correct."
-                )
+                raise _violation(f"has a field of unknown wire type {kind}")
 
     def integer(self, field: int) -> int:
         """Return an integer field, or 0 if it is absent."""
@@ -119,10 +107,7 @@ def _varint_at(encoded: bytes, at: int) -> tuple[int, int]:
     shift = 0
     while True:
         if at >= len(encoded) or shift > 63:
-            raise ProtocolViolation(
-                "The protobuf message has a truncated or overlong varint. Check that the "
-                "port is correct."
-            )
+            raise _violation("has a truncated or overlong varint")
 
         byte = encoded[at]
         at += 1
@@ -130,3 +115,7 @@ def _varint_at(encoded: bytes, at: int) -> tuple[int, int]:
         if byte < 0x80:
             return value, at
         shift += 7
+
+
+def _violation(fault: str) -> ProtocolViolation:
+    return ProtocolViolation(f"The protobuf message {fault}. Check that the port is correct.")

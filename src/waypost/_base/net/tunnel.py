@@ -6,22 +6,17 @@ from waypost._base.net.connection import Connection, Connections
 
 
 class TunnelEnd(Connection):
-    """A connection whose input waits for its ``Tunnel``.
+    """A connection whose input waits for its ``Tunnel``."""
 
-    Attributes:
-        is_lost: Whether the connection has closed.
-        is_broken: Whether it has ended with a reset or another error.
-        on_input: A function to call when input arrives or ends, until a tunnel takes over.
-    """
-
+    # Called when input arrives or ends, until a tunnel takes over.
     on_input: Callable[[], None] | None = None
 
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections)
         self.tunnel: Tunnel | None = None
         self.input = b""
-        self.is_lost = False
-        self.is_broken = False
+        self.is_lost = False  # The connection has closed.
+        self.is_broken = False  # It has ended with a reset or another error.
         # The other end, to which input is written directly, or None to use `Tunnel.copy`.
         self.sink: TunnelEnd | None = None
 

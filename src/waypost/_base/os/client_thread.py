@@ -157,9 +157,7 @@ def client_loop_of(user: OnClientLoop) -> ClientLoop:
 class Client(OnClientLoop, Protocol):
     """A client that the thread closes when the process exits."""
 
-    async def close(self) -> None:
-        """Close the client."""
-        ...
+    async def close(self) -> None: ...
 
 
 def on_client_loop[L: OnClientLoop, **P, T](
@@ -299,10 +297,8 @@ class ForkSafeClient[C: Client]:
 
     def __init__(self, open_client: Callable[[], C]) -> None:
         self._open_client = open_client
-
         # The lock for a process that gevent has patched (True), and for any other (False).
         self._locks: dict[bool, LockType] = {}
-
         self.opened: C | None = None
         self.is_closed = False
         _open_holders.add(self)

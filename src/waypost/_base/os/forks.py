@@ -26,6 +26,9 @@ _callbacks: list[Callable[[], object]] = []
 # The process that has imported this module, or the latest child that has run the callbacks.
 _pid = os.getpid()
 
+# Schedules a function on a background thread, or returns False if there is no such thread.
+type _RunOnThread = Callable[[Callable[[], object]], bool]
+
 
 class UwsgiForkPause:
     """Keeps a thread away from the GIL while the master process of uWSGI forks.
@@ -38,8 +41,7 @@ class UwsgiForkPause:
     the GIL. After the fork, the master empties the pipe, which lets the thread continue.
     """
 
-    def __init__(self, run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
-        """``run_on_thread`` schedules a function on the thread, or returns False without one."""
+    def __init__(self, run_on_thread: _RunOnThread) -> None:
         self._run_on_thread = run_on_thread
         self._reader, self._writer = os.pipe()
         self._master_pid = os.getpid()
@@ -114,7 +116,7 @@ def after_uwsgi_fork(callback: Callable[[], object]) -> None:
 class _ForkPause:
     """Makes a background thread wait for the duration of each fork by another thread."""
 
-    def __init__(self, run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
+    def __init__(self, run_on_thread: _RunOnThread) -> None:
         self._run_on_thread = run_on_thread
         self._new_lock = unpatched("_thread", "allocate_lock")
         self._thread_id = unpatched("_thread", "get_ident")
@@ -151,14 +153,11 @@ class _ForkPause:
         return lock
 
 
-def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) -> None:
+def pause_during_forks(run_on_thread: _RunOnThread) -> None:
     """Keep a thread idle while another one forks.
 
     A child inherits the locks that the thread holds, and nothing ever releases them. After a fork
     during a TLS handshake, for example, every use of OpenSSL in the child could hang.
-
-    Args:
-        run_on_thread: Schedules a function on the thread, or returns False if there is no thread.
     """
     pause = _ForkPause(run_on_thread)
     if hasattr(os, "register_at_fork"):
@@ -167,8 +166,7 @@ def pause_during_forks(run_on_thread: Callable[[Callable[[], object]], bool]) ->
         )
 
     uwsgi = running_uwsgi()
-    is_uwsgi_master = uwsgi and not uwsgi.worker_id()  # The master has the id 0.
-    if is_uwsgi_master:
+    if uwsgi and not uwsgi.worker_id():  # The master has the id 0.
         UwsgiForkPause(run_on_thread).install()
 
 

@@ -173,10 +173,7 @@ class Supervision:
         return number in (signal.SIGTSTP, signal.SIGCONT)
 
     def _signal_program(self, number: int) -> None:
-        """Send a signal to the program's main process.
-
-        If the main process has exited, send the signal to its remaining descendants instead.
-        """
+        """Signal the program's main process, or its remaining descendants once it has exited."""
         if self._is_running:
             send_signal(os.kill, self._program, number)
         else:
@@ -222,7 +219,6 @@ class Supervision:
             self._report(f"ended {status} {int(are_any_left)}")
             if not self._has_wrapper:
                 # The program may have been a shell, which does not forward SIGTERM to its children.
-                # Send SIGTERM to the remaining children directly.
                 self._signal_remaining(signal.SIGTERM)
         return are_any_left
 

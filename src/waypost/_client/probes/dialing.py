@@ -17,48 +17,33 @@ from waypost.errors import Rejected
 _NAME_TTL_S: Final = 5.0  # Lookups are cached briefly, so that changes of DNS take effect quickly.
 # The open or recent connections to one address, so that checks cannot be used to flood it.
 _CONNECTIONS_MAX: Final = 256
-
 _RECENT_S: Final = 1.0
-_METADATA: Final = frozenset(
-    map(
-        IPv4Address,
-        (
-            "169.254.169.254",  # AWS, Azure, GCP, Oracle Cloud and others
-            "169.254.170.2",  # AWS container credentials
-            "169.254.170.23",
-            "100.100.100.200",  # Alibaba Cloud
-            "168.63.129.16",  # Azure platform services
-            "192.0.0.192",  # Oracle Cloud (legacy)
-        ),
-    )
-)
-_NEVER: Final[tuple[IPv4Network | IPv6Network, ...]] = tuple(
-    map(
-        ip_network,
-        (
-            *map(str, _METADATA),
-            "169.254.0.0/16",  # link-local (RFC 3927)
-            "fe80::/10",  # link-local (RFC 4291)
-            "fd00:ec2::/32",  # AWS metadata over IPv6
-            "fd20:ce::/32",  # GCP metadata over IPv6
-            "fd00:42::/32",  # Scaleway metadata over IPv6
-            "0.0.0.0/8",
-            "::/128",
-            "224.0.0.0/4",
-            "255.255.255.255/32",
-            "ff00::/8",
-        ),
-    )
-)
-_ENDS_WITH_IPV4: Final = tuple(
-    map(
-        IPv6Network,
-        (
-            "::ffff:0:0/96",  # IPv4-mapped (RFC 4291)
-            "::ffff:0:0:0/96",  # IPv4-translated (RFC 7915)
-            "64:ff9b::/96",  # NAT64 (RFC 6052)
-        ),
-    )
+
+_METADATA: Final = frozenset(map(IPv4Address, (
+    "169.254.169.254",  # AWS, Azure, GCP, Oracle Cloud and others
+    "169.254.170.2",  # AWS container credentials
+    "169.254.170.23",
+    "100.100.100.200",  # Alibaba Cloud
+    "168.63.129.16",  # Azure platform services
+    "192.0.0.192",  # Oracle Cloud (legacy)
+)))  # fmt: skip
+_NEVER: Final[tuple[IPv4Network | IPv6Network, ...]] = tuple(map(ip_network, (
+    *map(str, _METADATA),
+    "169.254.0.0/16",  # link-local (RFC 3927)
+    "fe80::/10",  # link-local (RFC 4291)
+    "fd00:ec2::/32",  # AWS metadata over IPv6
+    "fd20:ce::/32",  # GCP metadata over IPv6
+    "fd00:42::/32",  # Scaleway metadata over IPv6
+    "0.0.0.0/8",
+    "::/128",
+    "224.0.0.0/4",
+    "255.255.255.255/32",
+    "ff00::/8",
+)))  # fmt: skip
+_ENDS_WITH_IPV4: Final = (
+    IPv6Network("::ffff:0:0/96"),  # IPv4-mapped (RFC 4291)
+    IPv6Network("::ffff:0:0:0/96"),  # IPv4-translated (RFC 7915)
+    IPv6Network("64:ff9b::/96"),  # NAT64 (RFC 6052)
 )
 
 

@@ -50,28 +50,23 @@ def request_of(check: Check) -> bytes:
     """Encode the HTTP/2 preface, the settings and the health check call."""
     authority, _, service = check.target.partition("/")
     # The bytes before each value refer to HPACK's static table (RFC 7541, appendix A).
-    headers = b"".join(
-        (
-            b"\x83",  # :method POST
-            b"\x87" if check.tls else b"\x86",  # :scheme
-            b"\x04" + _hpack_string("/grpc.health.v1.Health/Check"),  # :path
-            b"\x01" + _hpack_string(check.tls_server_name or authority),  # :authority
-            b"\x0f\x10" + _hpack_string("application/grpc"),  # content-type
-            b"\x00" + _hpack_string("te") + _hpack_string("trailers"),
-        )
+    headers = (
+        b"\x83",  # :method POST
+        b"\x87" if check.tls else b"\x86",  # :scheme
+        b"\x04" + _hpack_string("/grpc.health.v1.Health/Check"),  # :path
+        b"\x01" + _hpack_string(check.tls_server_name or authority),  # :authority
+        b"\x0f\x10" + _hpack_string("application/grpc"),  # content-type
+        b"\x00" + _hpack_string("te") + _hpack_string("trailers"),
     )
-
     data = with_prefix(protobuf.octets(1, service.encode()))
 
     # Two settings of six bytes each: ENABLE_PUSH (2) and HEADER_TABLE_SIZE (1), both set to 0.
     no_push_no_table = b"\x00\x02\x00\x00\x00\x00\x00\x01\x00\x00\x00\x00"
-    return b"".join(
-        (
-            HTTP2_PREFACE,
-            _frame(_SETTINGS, flags=0, stream=0, payload=no_push_no_table),
-            _frame(_HEADERS, _END_HEADERS, _STREAM, headers),
-            _frame(_DATA, _END_STREAM, _STREAM, data),
-        )
+    return (
+        HTTP2_PREFACE
+        + _frame(_SETTINGS, flags=0, stream=0, payload=no_push_no_table)
+        + _frame(_HEADERS, _END_HEADERS, _STREAM, b"".join(headers))
+        + _frame(_DATA, _END_STREAM, _STREAM, data)
     )
 
 
@@ -91,7 +86,7 @@ class GrpcResponseReader:
             return self._failure("The response is not HTTP/2.")
 
         while len(self._buffer) >= _FRAME_HEAD_BYTES:
-            size = int.from_bytes(self._buffer[:3], "big")
+            size = int.from_bytes(self._buffer[:3])
             if size > FRAME_BYTES_MAX or self._frames >= FRAMES_MAX:
                 return self._failure("The response has too many frames or an oversized frame.")
             end = _FRAME_HEAD_BYTES + size
@@ -100,7 +95,7 @@ class GrpcResponseReader:
 
             kind = self._buffer[3]
             flags = self._buffer[4]
-            stream = int.from_bytes(self._buffer[5:9], "big") & 0x7FFF_FFFF
+            stream = int.from_bytes(self._buffer[5:9]) & 0x7FFF_FFFF
             payload = self._buffer[_FRAME_HEAD_BYTES:end]
             self._buffer = self._buffer[end:]
             self._frames += 1
@@ -117,12 +112,12 @@ class GrpcResponseReader:
         self, kind: int, flags: int, stream: int, payload: bytes
     ) -> ProbeResult | None:
         if kind == _GOAWAY:
-            code = int.from_bytes(payload[4:8], "big")
+            code = int.from_bytes(payload[4:8])
             return self._failure(f"The server sent GOAWAY with error {code}.")
         if stream != _STREAM:
             return None
         if kind == _RST_STREAM:
-            code = int.from_bytes(payload[:4], "big")
+            code = int.from_bytes(payload[:4])
             return self._failure(f"The server sent RST_STREAM with error {code}.")
 
         if kind == _DATA:
@@ -147,7 +142,7 @@ class GrpcResponseReader:
             return None
 
         is_compressed = self._message[0] != 0
-        size = int.from_bytes(self._message[1:PREFIX_BYTES], "big")
+        size = int.from_bytes(self._message[1:PREFIX_BYTES])
         if is_compressed or size > FRAME_BYTES_MAX:
             return self._failure("The response message is compressed or too long.")
 
@@ -168,8 +163,7 @@ class GrpcResponseReader:
 
 
 def _frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
-    head = len(payload).to_bytes(3, "big") + bytes((kind, flags)) + stream.to_bytes(4, "big")
-    return head + payload
+    return len(payload).to_bytes(3) + bytes((kind, flags)) + stream.to_bytes(4) + payload
 
 
 def _hpack_string(text: str) -> bytes:

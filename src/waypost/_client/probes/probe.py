@@ -63,7 +63,7 @@ class _Progress(msgspec.Struct):
 
 class Probes:
     def __init__(self, dialer: ProbeDialer, scripts: Scripts | None = None) -> None:
-        """Set up the prober. Script checks always fail if ``scripts`` is None."""
+        """Script checks always fail if ``scripts`` is None."""
         self._dialer = dialer
         self._scripts = scripts
         self._contexts = TlsContexts()
@@ -75,7 +75,13 @@ class Probes:
     async def probe(self, check: Check) -> ProbeResult:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
-            return await self._run_script(check)
+            if self._scripts is not None:
+                return await self._scripts.run(check)
+            return ProbeResult(
+                "critical",
+                "Script checks are disabled on this node. Start it with 'waypost serve "
+                "--check-scripts'.",
+            )
 
         timeout_s = check.probe_timeout_ms / 1000
         progress = _Progress()
@@ -98,15 +104,6 @@ class Probes:
                 is_silent=not progress.has_connected,
             )
 
-    async def _run_script(self, check: Check) -> ProbeResult:
-        if self._scripts is None:
-            return ProbeResult(
-                "critical",
-                "Script checks are disabled on this node. Start it with 'waypost serve "
-                "--check-scripts'.",
-            )
-        return await self._scripts.run(check)
-
     async def _follow_redirects(
         self, check: Check, left_s: float, progress: _Progress
     ) -> ProbeResult:
@@ -127,10 +124,9 @@ class Probes:
                 result, previous = await self._send_request(next_check, context, previous, progress)
             left_s = ends_s - loop.time()
 
-            redirected_check = result.elsewhere
-            if redirected_check is None:
+            if result.elsewhere is None:
                 return result
-            next_check = redirected_check
+            next_check = result.elsewhere
             # Omit the path and the query, which may differ in every redirect.
             host, port, _ = endpoint_of(next_check)
             progress.redirect = f" (redirected to {join_host_port(host, port)})"
@@ -162,8 +158,6 @@ class Probes:
         # server, which would then receive the credentials that are meant for the first one.
         destination = previous.address if previous and previous.host == host else host
         redirected_by = previous.address if previous else ""
-
-        # The dialer calls ``try_address`` with each allowed address, until one call succeeds.
         return await self._dialer.dial(
             destination, check.registered_from, try_address, redirected_by=redirected_by
         )

@@ -128,10 +128,6 @@ class _Output(asyncio.Protocol):
     def text(self) -> str:
         return self._buffer.decode("utf-8", "replace")
 
-    def close(self) -> None:
-        if self._pipe is not None:
-            self._pipe.close()
-
     async def closed(self) -> None:
         """Stop reading and wait for the pipe to close."""
         if self._pipe is not None:
@@ -146,8 +142,8 @@ class _Output(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._printed_bytes += len(data)
         self._buffer = (self._buffer + data)[-OUTPUT_BYTES_MAX:]
-        if self._printed_bytes > PRINTED_BYTES_MAX:
-            self.close()
+        if self._printed_bytes > PRINTED_BYTES_MAX and self._pipe is not None:
+            self._pipe.close()
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self.is_over.set_result(None)

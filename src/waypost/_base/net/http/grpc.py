@@ -125,13 +125,10 @@ class LastFrame:
 
     The body is a sequence of frames, each with a prefix that holds its flags and its length. The
     class skips the frames that carry messages, and keeps only the one that has ``flag`` set.
-
-    Attributes:
-        content: The frame without its prefix. It stays empty if the body cannot be read.
     """
 
     def __init__(self, response: Head, flag: int) -> None:
-        self.content = b""
+        self.content = b""  # The frame without its prefix. Stays empty if the body is unreadable.
         self._flag = flag  # Marks the last frame.
         self._is_base64 = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
         # True once the last frame has been read, or if the body cannot be read.

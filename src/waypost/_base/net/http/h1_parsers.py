@@ -49,20 +49,14 @@ class PartCollector[H: Head]:
     ``on_header`` collects headers until the reader builds a head from them and calls ``begin``.
     ``on_body`` then collects data until ``on_message_complete``. Headers that arrive after
     ``begin`` are trailers. After each read, ``take_parts`` returns what has been collected.
-
-    Attributes:
-        headers: The end-to-end headers so far, in their original order and case.
-        by_name: The values of ``headers``, by lowercase name.
-        per_hop: The values of the headers in ``_PER_HOP``, by lowercase name.
-        is_in_body: Whether a message has begun and not ended. Otherwise, data is discarded.
     """
 
     def __init__(self, fields_max: float = FIELDS_MAX) -> None:
         self._fields_max = fields_max
-        self.headers: list[Header] = []
-        self.by_name: dict[bytes, bytes] = {}
-        self.per_hop: dict[bytes, bytes] = {}
-        self.is_in_body = False
+        self.headers: list[Header] = []  # The end-to-end ones, in their original order and case.
+        self.by_name: dict[bytes, bytes] = {}  # Their values, by lowercase name.
+        self.per_hop: dict[bytes, bytes] = {}  # The same for the headers in `_PER_HOP`.
+        self.is_in_body = False  # A message has begun and not ended. Otherwise, data is discarded.
         self._head: H | None = None  # Of the current message, until it is put into a part.
         # The data since the latest part. The list is never replaced, because of `on_body`.
         self._chunks: list[bytes] = []
@@ -185,12 +179,6 @@ class RequestReader(BaseRequestParser):
     The base class owns ``_parser``, and feeds it. It collects the current target in ``_url``, keeps
     a method that llhttp does not know in ``unknown_method``, and sets ``is_in_request`` when a
     request begins. This class resets those three, and counts the requests in ``_parsed_count``.
-
-    Attributes:
-        error: The message for the client once the input has been invalid, or "". The parts before
-            the invalid input are still returned, and all later input is ignored.
-        rejected_method: The method of the request whose head has the error, if it is known.
-        unparsed: The input that has arrived after an upgrade offer that waits for its response.
     """
 
     def __init__(self) -> None:
@@ -199,11 +187,13 @@ class RequestReader(BaseRequestParser):
         self.on_header = collector.on_header
         self.on_body = collector.on_body
         super().__init__()  # This creates the parser, which looks up the callbacks above.
+        # The message for the client once the input has been invalid, or "". The parts before the
+        # invalid input are still returned, and all later input is ignored.
         self.error = ""
-        self.rejected_method = b""
+        self.rejected_method = b""  # That of the request whose head has the error, if it is known.
         self._raw_target = b""  # The request's real target if llhttp was given "/" instead.
         self._has_pending_offer = False  # A supported upgrade offer waits for its response.
-        self.unparsed = b""
+        self.unparsed = b""  # The input that has arrived after that offer.
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
         if self._has_pending_offer:
@@ -264,8 +254,8 @@ class RequestReader(BaseRequestParser):
         """Validate the head that llhttp has parsed, and begin a request with it."""
         parser = self._parser
         collector = self._collector
-        per_hop = collector.per_hop  # The hop-by-hop headers and ``Host``, by lowercase name.
-        if collector.repeats:  # A header name has occurred more than once.
+        per_hop = collector.per_hop
+        if collector.repeats:
             collector.join_repeats()
 
         version = parser.get_http_version()
@@ -357,10 +347,6 @@ class ResponseReader:
     Call ``expect`` for each request that is sent, and ``read`` for all input. After the status 101,
     all input is the response's body. A callback rejects a response by raising ``ValueError``, whose
     text becomes ``error``.
-
-    Attributes:
-        error: The reason why the input after the parts so far is invalid. The reader then ignores
-            further input.
     """
 
     def __init__(self, *, is_lenient: bool = False) -> None:
@@ -385,7 +371,7 @@ class ResponseReader:
             lenient_chunked_length=is_lenient,
             lenient_optional_cr_before_lf=is_lenient,
         )
-        self.error = ""
+        self.error = ""  # Why the input after the parts so far is invalid. The rest is ignored.
         self._reason = b""
         self._is_lenient = is_lenient
         self._has_switched = False  # After the status 101, the input is no longer HTTP.
@@ -454,7 +440,7 @@ class ResponseReader:
         """Decide how the body ends, and begin a response with the head that llhttp has parsed."""
         parser = self._parser
         collector = self._collector
-        if collector.repeats:  # A header name has occurred more than once.
+        if collector.repeats:
             collector.join_repeats()
 
         status = parser.get_status_code()

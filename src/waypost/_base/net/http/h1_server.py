@@ -61,9 +61,6 @@ class Http1Server(BatchedConnection):
 
     Each ending sets ``stream`` to None. A receiver can cause an ending from any of its callbacks,
     so ``stream is self.stream`` tests whether a stream is still in progress afterwards.
-
-    The base class tracks the transport: ``is_reading`` (input is not paused), ``is_full`` (the
-    client reads too slowly) and ``has_eof`` (the client has ended its output).
     """
 
     def __init__(self, open_connections: Connections) -> None:
@@ -83,11 +80,7 @@ class Http1Server(BatchedConnection):
         """Give a new stream its receiver."""
 
     def data_received(self, data: bytes) -> None:
-        """Parse the input, and have the base class call ``deliver``.
-
-        ``deliver_in_batch`` always postpones that call until the event loop has handled its other
-        events. ``deliver_soon`` does so only under load, and otherwise calls at once.
-        """
+        """Parse the input, and have the base class call ``deliver``."""
         if self.is_finished:
             return
 

@@ -46,13 +46,7 @@ PROBE_TIMEOUT_S: Final = 20  # For the acknowledgment, as in gRPC's keepalive by
 
 
 class Http2Client(Http2Connection):
-    """Opens streams, as far as the server's settings and its GOAWAY allow.
-
-    Attributes:
-        ready: A future that completes when the server's settings have arrived. It fails with an
-            ``OSError`` with the number EPROTO if the connection ends before that.
-        streams_max: The number of streams that the connection can carry at a time.
-    """
+    """Opens streams, as far as the server's settings and its GOAWAY allow."""
 
     def __init__(
         self,
@@ -68,8 +62,9 @@ class Http2Client(Http2Connection):
         super().__init__(open_connections, ngh2.Role.CLIENT)
         self._scheme = scheme
         self._unused_s = unused_s
+        # Completes when the server's settings have arrived, or fails with the OSError EPROTO.
         self.ready: asyncio.Future[None] = self.loop.create_future()
-        self.streams_max = STREAMS_MAX
+        self.streams_max = STREAMS_MAX  # At a time.
         self._silent_s = 0  # Since the server last sent data or accepted a trial connection.
         self._probe_age_s = 0  # Of the unacknowledged probe, counted from 1, or 0 if there is none.
         self._signal_count = 0  # The window updates that `_signal_waiting_request` has sent.
@@ -196,7 +191,10 @@ class Http2Client(Http2Connection):
         if self.streams and self.open_connections.is_patient:
             self._probe_age_s = 0  # The streams are configured to wait for a silent server.
         elif self._probe_age_s:
-            self._wait_for_probe()
+            if self._probe_age_s >= PROBE_TIMEOUT_S:
+                self.fail(StreamError("silent", f"{self._silent_s} s"))
+            else:
+                self._probe_age_s += 1
         elif self.streams:
             self._test_silent_server()
         elif self._silent_s > self._unused_s:
@@ -220,21 +218,11 @@ class Http2Client(Http2Connection):
             probe_after_s = PROBE_AFTER_S
 
         if self._silent_s >= probe_after_s:
-            self._probe()
-
-    def _wait_for_probe(self) -> None:
-        """Count another second without an acknowledgment, or fail if the probe has timed out."""
-        if self._probe_age_s >= PROBE_TIMEOUT_S:
-            self.fail(StreamError("silent", f"{self._silent_s} s"))
-        else:
-            self._probe_age_s += 1
-
-    def _probe(self) -> None:
-        self._probe_age_s = 1
-        self._has_request_since_probe = False
-        with suppress(NGH2Error):
-            self.http2.update_settings({})
-        self.write_soon()
+            self._probe_age_s = 1
+            self._has_request_since_probe = False
+            with suppress(NGH2Error):
+                self.http2.update_settings({})
+            self.write_soon()
 
     async def _try_connection(self) -> None:
         """Open and close a trial connection. If that works, postpone the next probe."""

@@ -66,9 +66,8 @@ _HEADER_BUDGET_BYTES: Final = 8_192 * STREAMS_MAX
 # time, so they are charged to the budget only while more streams are open.
 STREAMS_WITHIN_BUDGET: Final = _HEADER_BUDGET_BYTES // HEAD_BYTES_MAX
 
-# How that frame starts: the length 8, the type PING and the flag ACK.
+# How the acknowledgment of a ping starts: the length 8, the type PING and the flag ACK.
 _PING_ACK: Final = b"\x00\x00\x08\x06\x01"
-
 _PING_BYTES: Final = 17
 
 # How long the acknowledgment of a ping waits for other output. gRPC pings after each message to

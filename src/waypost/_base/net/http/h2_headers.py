@@ -156,13 +156,10 @@ class HeaderFilter:
     Most input passes unchanged, while the filter jumps from one frame header to the next. Two
     things make it hold input back in a ``_HeldInput``: a header block of several frames, and a
     frame header whose rest has not arrived.
-
-    Attributes:
-        has_replaced: Whether any header of the connection has had a string that is too long.
     """
 
     def __init__(self, preface_bytes: int) -> None:
-        self.has_replaced = False
+        self.has_replaced = False  # Whether any header of the connection has been too long.
         # The rest of the preface or of a frame, which passes unread.
         self._bytes_to_skip = preface_bytes
         self._held: _HeldInput | None = None

@@ -16,14 +16,7 @@ from waypost._base.net.http.h2_connection import (
     Http2Connection,
     Http2Stream,
 )
-from waypost._base.net.http.stream import (
-    CLOSED,
-    Header,
-    Request,
-    Response,
-    ServerStream,
-    index_of,
-)
+from waypost._base.net.http.stream import CLOSED, Header, Request, Response, ServerStream, index_of
 
 # The hop-by-hop headers that nghttp2 allows, and Host.
 _PER_HOP: Final = frozenset((b"te", b"host", b"proxy-authorization"))
@@ -53,7 +46,7 @@ class Http2Server(Http2Connection):
         stream = Http2Stream(self, event.stream_id)
         self.streams[event.stream_id] = stream
         self.accept(stream)
-        self.changed[stream] = None  # The dict is an ordered set of the streams to deliver.
+        self.changed[stream] = None
 
         fields = self.check_lengths(stream, event.headers)
         if fields is not None:

@@ -114,11 +114,7 @@ class HttpApi[Route: AnyRoute](ABC):
         """
 
     def at_once(self, request: Request) -> AtOnce:  # noqa: ARG002
-        """Try to handle a request synchronously, without creating a task.
-
-        This method is only called for GET requests without a body. Return None if the request needs
-        the regular asynchronous handler.
-        """
+        """Try to handle a GET without a body at once, instead of in a task. See ``AtOnce``."""
         return None
 
     def close(self) -> None:
@@ -165,10 +161,7 @@ class HttpApi[Route: AnyRoute](ABC):
         return sent_token(request.headers)
 
     async def token_hashes_of(self, request: Request) -> list[bytes]:  # noqa: ARG002
-        """Return the token hashes that a request provides through the protocol's login mechanism.
-
-        The default implementation returns an empty list.
-        """
+        """Return the token hashes that a request provides through the protocol's own login."""
         return []
 
     async def public_response(
@@ -185,7 +178,6 @@ class HttpApi[Route: AnyRoute](ABC):
     def call(
         self, route: Route, request: Request, parameters: dict[str, str]
     ) -> Awaitable[Response]:
-        """Call the route's handler with the request and its path parameters."""
         response: Awaitable[Response] = route.handler(request, **parameters)
         return response
 

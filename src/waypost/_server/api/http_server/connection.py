@@ -29,10 +29,7 @@ from typing import Final, cast
 from waypost._server.api.http_server.open_connections import FULL, HttpConnections
 from waypost._server.api.http_server.output import Output
 from waypost._server.api.http_server.request import ClientGone, HttpClient, Request
-from waypost._server.api.http_server.request_reader import (
-    CHUNK_BYTES,
-    RequestReader,
-)
+from waypost._server.api.http_server.request_reader import CHUNK_BYTES, RequestReader
 from waypost._server.api.http_server.responses import BufferedResponse, head_of
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.registry.auth.connections import host_of
@@ -88,11 +85,7 @@ class HttpConnection(asyncio.Protocol):
         operator: Principal | None = None,
         agent: ForwardingAgent | None = None,
     ) -> None:
-        """Create a connection.
-
-        If ``operator`` is set, all requests run as that principal. If ``agent`` is set, all
-        requests come from that agent's machine.
-        """
+        """All requests run as ``operator``, or come from the machine of ``agent``, if set."""
         self._connections = connections
         self._scheme = "https" if is_tls else "http"
         self._dispatcher = connections.dispatcher
@@ -240,8 +233,7 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = IDLE_MS / 1000
         if not self._requests:
-            idle_s = monotonic() - self.active_at_s
-            left_s -= idle_s
+            left_s -= monotonic() - self.active_at_s
         if left_s > 0:
             self._idle_timer = self._loop.call_later(left_s, self._check_idle)
         else:
@@ -486,7 +478,6 @@ class HttpConnection(asyncio.Protocol):
         self.output.pause(self._loop)
 
     def resume_writing(self) -> None:
-        """Resume handling requests now that the write buffer has drained."""
         was_full = self.output.is_full
         self.output.resume()
         is_handling = self._requests and self._requests[0].task is not None

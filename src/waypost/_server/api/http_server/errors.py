@@ -36,8 +36,6 @@ from waypost.errors import (
 # Marks an expired token. Most APIs have no field for Waypost's error code.
 ERROR_HEADER: Final = "x-waypost-error"
 
-_INTERNAL: Final = "An internal error occurred. See the server log for details."
-
 
 class UnknownRoute(Invalid):
     """No route matches the request path.
@@ -184,7 +182,8 @@ def headers_of(error: Exception) -> Headers:
 def error_response(error: Exception) -> BufferedResponse:
     """Return a plain-text error response, hiding the details of unexpected exceptions."""
     if not isinstance(error, WaypostError):
-        return BufferedResponse.of(f"{_INTERNAL}\n".encode(), 500, TEXT)
+        text = b"An internal error occurred. See the server log for details.\n"
+        return BufferedResponse.of(text, 500, TEXT)
     return BufferedResponse.of(
         f"{error.message}\n".encode(), status_of(error), TEXT, headers_of(error)
     )

@@ -39,11 +39,12 @@ PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", 
 
 # A label that has a digit, "_" or "-", such as "1" or "shop_default".
 _PRIVATE_LABEL: Final = re.compile(r"[a-z]*[0-9_-][a-z0-9_-]*")
+
 # The ioctl that returns an interface's IPv4 address. See netdevice(7).
 _SIOCGIFADDR: Final = 0x8915
-
 _IFREQ_BYTES: Final = 40
 _IFREQ_ADDRESS: Final = slice(20, 24)  # Where the ioctl's `struct ifreq` has that address.
+
 _CACHE_MAX: Final = 1_024  # Cached results of checks. Clients can send arbitrary Host headers.
 _LOGGED_MAX: Final = 100  # Distinct rejected hosts, so that an attacker cannot flood the log.
 
@@ -143,9 +144,7 @@ def main_address_of_this_machine() -> str:
     """Return the IPv4 address of the default route or of the only interface, or "" if unclear."""
     if address := routed_address("ipv4"):
         return address
-    addresses = [
-        candidate for candidate in addresses_of_this_machine() if not is_loopback(candidate)
-    ]
+    addresses = [own for own in addresses_of_this_machine() if not is_loopback(own)]
     return addresses[0] if len(addresses) == 1 else ""
 
 

@@ -39,11 +39,7 @@ class OperatorServer:
         self.link_name = ""  # The symlink that this node has created, or "" if it has none.
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
-        """Start listening on the operator socket in ``data_dir``.
-
-        If ``is_default`` is true, also create a link to the socket, so that CLI commands use this
-        node by default.
-        """
+        """Listen on the socket. With ``is_default``, also create the link that commands follow."""
         self._files = [Path(data_dir) / SOCKET_FILE]
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)

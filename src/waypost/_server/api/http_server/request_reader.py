@@ -57,13 +57,6 @@ class Receiver(Protocol):
 class RequestParser(BaseRequestParser):
     """The parser of one connection. ``httptools`` calls the methods that start with ``on_``.
 
-    The base class has the ``feed`` method, and these attributes that are also used here:
-
-    - ``_parser`` is the ``httptools`` parser, and ``_url`` is the URL of the current request.
-    - ``is_in_request`` and ``_parsed_count`` track where requests begin and end.
-    - ``unknown_method`` is the request's real method, if ``httptools`` does not know that method
-      and was given a substitute.
-
     A request that offers a protocol upgrade is parsed twice, because ``httptools`` would skip its
     body. The first pass delivers no head. The base class then rebuilds the request without the
     ``Upgrade`` header, and the second pass treats it as an ordinary request.

@@ -7,14 +7,12 @@ regular expression, for example to match several segments or an empty string.
 import re
 from collections.abc import Iterable, Mapping
 from functools import cached_property
-from types import MappingProxyType
 from typing import Any, Final
 
 import msgspec
 
 _PARAMETER: Final = re.compile(r"{(\w+)}")
 _SEGMENT: Final = "[^/]++"  # The possessive quantifier avoids useless backtracking.
-_NO_PATTERNS: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 class Route[Handler](msgspec.Struct, frozen=True):
@@ -43,11 +41,7 @@ class PathRoutes[RouteT: AnyRoute]:
         parts = _PARAMETER.split(self.path)
         expression = ""
         for position, part in enumerate(parts):
-            is_parameter = position % 2 == 1
-            if is_parameter:
-                expression += f"({patterns.get(part, _SEGMENT)})"
-            else:
-                expression += re.escape(part)
+            expression += f"({patterns.get(part, _SEGMENT)})" if position % 2 else re.escape(part)
         return expression
 
 
@@ -78,22 +72,19 @@ class Router[RouteT: AnyRoute]:
     """
 
     def __init__(
-        self, routes: Iterable[RouteT], patterns: Mapping[str, str] = _NO_PATTERNS
+        self, routes: Iterable[RouteT], patterns: Mapping[str, str] = frozendict()
     ) -> None:
-        """Create a router. ``patterns`` maps parameter names to expressions without groups."""
+        """``patterns`` maps parameter names to expressions without groups."""
         self.resources: dict[str, PathRoutes[RouteT]] = {}
         for route in routes:
             resource = self.resources.setdefault(route.path, PathRoutes(route.path))
             assert route.method not in resource.methods, route
             resource.methods[route.method] = route
 
-        self._plain: dict[str, PathRoutes[RouteT]] = {}
-        with_parameters: list[PathRoutes[RouteT]] = []
-        for path, resource in self.resources.items():
-            if resource.names:
-                with_parameters.append(resource)
-            else:
-                self._plain[path] = resource
+        self._plain = {
+            path: resource for path, resource in self.resources.items() if not resource.names
+        }
+        with_parameters = [resource for resource in self.resources.values() if resource.names]
         # The longest literal prefix comes first.
         with_parameters.sort(key=lambda resource: -resource.path.index("{"))
 

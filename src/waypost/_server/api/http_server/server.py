@@ -49,10 +49,7 @@ class HttpServer:
         port: int,
         suits: Callable[[int], bool] | None = None,
     ) -> None:
-        """Create a server.
-
-        If ``port`` is 0, the server picks a free port for which ``suits(port)`` returns True.
-        """
+        """If ``port`` is 0, the server picks a free port for which ``suits(port)`` is True."""
         self._suits = suits
         self.dispatcher = dispatcher
         self.connections = HttpConnections(dispatcher, files)
@@ -151,8 +148,10 @@ class HttpServer:
             listener = listen(self._host, port)
 
         listeners = [listener, *listen_on_loopback(*listener.getsockname()[:2])]
-        for bound in listeners:
-            _set_options(bound)
+        for bound in listeners:  # Accepted connections inherit these options.
+            bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if hasattr(socket, "TCP_USER_TIMEOUT"):
+                bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS)
         return listeners
 
     async def stop(self) -> None:
@@ -188,10 +187,3 @@ class HttpServer:
 
         while self._servers:
             await self._servers.pop().wait_closed()
-
-
-def _set_options(listener: socket.socket) -> None:
-    # Accepted connections inherit these options from the listening socket.
-    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS)

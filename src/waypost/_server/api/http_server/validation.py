@@ -171,7 +171,6 @@ class Parameters:
             self._values.setdefault(name, []).append(value)
 
     def all(self, name: str) -> list[str]:
-        """Return all values of a repeatable parameter."""
         return self._values.get(name, [])
 
     def one(self, name: str, default: str = "") -> str:
@@ -197,11 +196,9 @@ class Parameters:
         return cast("T", value)
 
     def number(self, name: str, default: int = 0) -> int:
-        """Return the value of a parameter as a non-negative integer."""
         return read_number(name, self.one(name)) if name in self._values else default
 
     def duration_ms(self, name: str, default: int) -> int:
-        """Return the value of a duration parameter in milliseconds."""
         value = self.one(name)
         if name not in self._values:
             return default
