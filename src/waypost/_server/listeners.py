@@ -302,7 +302,7 @@ def load_apis(config: ServerConfig) -> dict[str, ExtensionListener]:
     for module in modules:
         importlib.import_module(f"waypost._server.api.{module}")
 
-    listeners = {}
+    listeners = dict[str, ExtensionListener]()
     for name in config.apis:
         kind: type[ExtensionListener] = extensions.load(name, extensions.apis()[name].listener)
         listeners[name] = kind(config)

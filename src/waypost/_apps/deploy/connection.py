@@ -185,7 +185,8 @@ def machine_command(target: str, subcommand: str, *ssh_options: str) -> list[str
 
 def _answer_greeting(connection: Connection, greeting: bytes) -> bool:
     """Read up to a machine's greeting, and send it back. Return False if the output has none."""
-    build = next(filter(None, map(build_in, connection.incoming)), "")
+    builds = filter(None, map(build_in, connection.incoming))
+    build = next(builds, "")
     if not build:
         return False
 

@@ -27,6 +27,8 @@ _POLL_AFTER_LEAVE_REQUEST_S: Final = POLL.cap_ms / 1000 / 2
 
 
 class _Entry(msgspec.Struct, eq=False):
+    """One view of the client, with its watch and the key under which it is stored."""
+
     key: str
     live_view: LiveView
     watch: ViewWatch
@@ -197,7 +199,7 @@ class LiveViews:
         """Stop listening to the previous connection and its node, and listen to the new ones."""
         context = self.context
         if context.connection is not None:
-            context.connection.on_event = lambda *_: None
+            context.connection.on_event = _ignore
         if context.node is not None:
             context.node.close()
 
@@ -301,3 +303,7 @@ def _poll_when_told_to_leave(connection: NodeConnection, node: NodeProgress) -> 
         node.poll(_POLL_AFTER_LEAVE_REQUEST_S)
 
     connection.on_going = on_going
+
+
+def _ignore(kind: int, frame_id: int, body: bytes) -> None:
+    """Discard an event from a connection that has been replaced."""

@@ -323,7 +323,7 @@ class ObservedServer(Server):
 
     def _first_ports(self) -> set[int]:
         """Return the ports of the server that began to start first."""
-        return next((worker.ports for worker in self.workers if worker.ports), set())
+        return next((worker.ports for worker in self.workers if worker.ports), set[int]())
 
     def _apply_hook_settings(self, chosen: Listening | None) -> None:
         """Combine the registrar's settings with those of the chosen server's newest worker.

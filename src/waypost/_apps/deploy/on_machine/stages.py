@@ -12,6 +12,7 @@ these arguments:
 """
 
 from collections.abc import Collection, Mapping
+from typing import Any
 
 from msgspec.structs import asdict, replace
 
@@ -122,9 +123,8 @@ def _with_old_grants(old: Entry | None, new: Entry) -> Entry:
     if not (isinstance(old, Grants) and isinstance(new, Grants)):
         return new
 
-    merged_grants = {
-        key: tuple(sorted({*names, *getattr(old, key)}))
-        for key, names in asdict(new).items()
-        if isinstance(names, tuple)
-    }
+    merged_grants = dict[str, Any]()
+    for key, names in asdict(new).items():
+        if isinstance(getattr(new, key), tuple):
+            merged_grants[key] = tuple(sorted({*names, *getattr(old, key)}))
     return replace(old, viewer=old.viewer or new.viewer, **merged_grants)

@@ -10,6 +10,7 @@ longer accept. ``Entrance.connections`` holds three kinds of connection:
 
 import asyncio
 import socket
+import ssl
 from collections.abc import Collection
 from functools import partial
 from time import monotonic
@@ -118,7 +119,7 @@ class InboundProxy:
         self._entrance.context = context
 
         old_issuers = self._entrance.issuers
-        self._entrance.issuers = {issuer["subject"] for issuer in context.get_ca_certs()}
+        self._entrance.issuers = _issuers_of(context)
         self._close_unwanted(distrusted=old_issuers - self._entrance.issuers)
 
     def _on_admission(self) -> None:
@@ -185,3 +186,7 @@ def _is_outdated_spare(connection: Connection) -> bool:
     if not isinstance(connection, FromOutboundProxy):
         return False
     return connection.is_spare and not connection.is_reusable
+
+
+def _issuers_of(context: ssl.SSLContext) -> set[object]:
+    return {certificate["subject"] for certificate in context.get_ca_certs()}

@@ -4,7 +4,7 @@ A registration, ``PUT /api/v1/services/orders/instances/a``, takes this path:
 
 1. ``server`` accepts the socket, and creates an ``HttpConnection`` (``connection``).
 2. The connection's ``request_reader`` turns the bytes into a ``Request`` (``request``).
-3. The connection runs ``ApiDispatcher.serve`` (``dispatcher``) in an ``eager_task``. The dispatcher
+3. The connection runs ``ApiDispatcher.serve`` (``dispatcher``) in an eager task. The dispatcher
    selects an API by the first segment of the path, and authenticates the client.
 4. The API, a subclass of ``HttpApi`` (``app``), finds the route and calls its handler. Here that is
    ``register`` in ``rest/handlers.py``, which calls ``NodeRegistry.register``.

@@ -46,7 +46,7 @@ class _Drain(msgspec.Struct, eq=False):
     instance_id: str
     connections: int = 0  # The connections to the instance that the watchers have reported so far.
     total: int = 0  # All watchers, including those that are no longer in `waiting`.
-    waiting: set[Watcher] = msgspec.field(default_factory=set)
+    waiting: set[Watcher] = msgspec.field(default_factory=set[Watcher])
     done: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     def add(self, watchers: Collection[Watcher]) -> None:
