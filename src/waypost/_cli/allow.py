@@ -122,19 +122,21 @@ def _refuse_lists(grants: Grants) -> None:
         )
 
 
-_token_file = click.option(
-    "--token-file",
-    type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    metavar="FILE",
-    help="Use the token in FILE instead of generating one. You can create a suitable token "
-    "with 'openssl rand -hex 32'.",
+_token_options = with_options(
+    click.option(
+        "--token-file",
+        type=click.Path(exists=True, dir_okay=False, path_type=Path),
+        metavar="FILE",
+        help="Use the token in FILE instead of generating one. You can create a suitable token "
+        "with 'openssl rand -hex 32'.",
+    ),
+    output_option,
+    click.option(
+        "--token-only",
+        is_flag=True,
+        help="Output only the token instead of a connection string, for HTTP and Consul clients.",
+    ),
 )
-_token_only = click.option(
-    "--token-only",
-    is_flag=True,
-    help="Output only the token instead of a connection string, for HTTP and Consul clients.",
-)
-_token_options = with_options(_token_file, output_option, _token_only)
 
 
 class _Token(msgspec.Struct, frozen=True):
@@ -488,7 +490,9 @@ async def _revoke(server: str, name: str, *, confirm: bool) -> None:
 async def _list(server: str) -> None:
     state = await request_access(server, AccessRequest("list"))
     if output.is_for_people():
-        _print_state(state)
+        headings = ("NAME", "PERMISSIONS", "TOKENS", "EXPIRES", "INSTANCES")
+        note = f"The authentication mode is {MODES[state.mode]}."
+        output.print_table(headings, [_row(view) for view in state.identities], note)
     else:
         identities = [msgspec.structs.asdict(view) for view in state.identities]
         for identity, view in zip(identities, state.identities, strict=True):
@@ -500,12 +504,6 @@ def connection_string_for(token: str, server: str, state: AccessState, namespace
     """Build a connection string from a token and the registry's advertised addresses."""
     addresses = state.addresses or parse_connection_string(server).addresses
     return connection_text(token, addresses, state.fingerprint, namespace)
-
-
-def _print_state(state: AccessState) -> None:
-    headings = ("NAME", "PERMISSIONS", "TOKENS", "EXPIRES", "INSTANCES")
-    note = f"The authentication mode is {MODES[state.mode]}."
-    output.print_table(headings, [_row(view) for view in state.identities], note)
 
 
 def _row(view: IdentityView) -> list[str]:

@@ -18,7 +18,6 @@ from waypost._cli.options import duration, json_option, server_option
 from waypost._client.admin import read_audit, request_access, request_cluster
 from waypost.errors import Rejected
 
-_OWN_COLUMNS = ("what", "refused")  # These fields are left out of the column DETAILS.
 _REVISIONS_SHOWN = 8  # This many differing revisions fit into a row of the table.
 
 
@@ -54,7 +53,7 @@ def audit(since: float, seen: bool, compare: bool, server: str) -> int | None:
     return run(work, "read the audit log", server)
 
 
-async def _audit(ago_ms: int, kind: int, server: str) -> int:
+async def _audit(ago_ms: int, kind: int, server: str) -> None:
     is_table = output.is_for_people()
     rows: list[tuple[str, ...]] = []
     async for chunk in read_audit(server, ago_ms, kind):
@@ -69,7 +68,6 @@ async def _audit(ago_ms: int, kind: int, server: str) -> int:
     if is_table:
         last = "COUNT" if kind == wire.ACCESS_LOG else "OUTCOME"
         output.print_table(("TIME", "ACTOR", "ADDRESS", "PROTOCOL", "EVENT", "DETAILS", last), rows)
-    return exits.OK
 
 
 def _rows_of(entry: dict[str, Any], kind: int) -> list[tuple[str, ...]]:
@@ -81,7 +79,8 @@ def _rows_of(entry: dict[str, Any], kind: int) -> list[tuple[str, ...]]:
 
 
 def _event_cells(event: dict[str, object]) -> tuple[str, str, str]:
-    details = [f"{name}={value}" for name, value in event.items() if name not in _OWN_COLUMNS]
+    own_columns = "what", "refused"
+    details = [f"{name}={value}" for name, value in event.items() if name not in own_columns]
     outcome = f"refused ({event['refused']})" if "refused" in event else "done"
     return str(event["what"]), " ".join(details), outcome
 
@@ -121,9 +120,7 @@ def _differing_revisions(
     logs: dict[str, dict[int, bytes]], first: int, last: int
 ) -> dict[str, list[int]]:
     """Return, for each node, the revisions at which its digest is not that of a majority."""
-    revisions = set[int]()
-    for log in logs.values():
-        revisions.update(revision for revision in log if first <= revision <= last)
+    revisions = {revision for log in logs.values() for revision in log if first <= revision <= last}
 
     differing: dict[str, list[int]] = {name: [] for name in logs}
     for revision in sorted(revisions):

@@ -102,10 +102,7 @@ async def _explain_unknown(
 
 
 async def _nearest(registry: waypost.Registry, service: str, instance_id: str) -> str:
-    """Return a hint to append to an error about an unknown service, instance or rollout.
-
-    The hint suggests a similar name or another site. Return "" if there is nothing to suggest.
-    """
+    """Return a hint that suggests a similar name or another site, or "" if there is none."""
     if instance_id and core_of(registry).site_names:
         try:
             records = (await registry.resolve(service, health="any")).records

@@ -49,7 +49,6 @@ from waypost.errors import Rejected
 lazy from waypost._server.engine.etcd.registry_setup import init_registry
 lazy from waypost._server.etcd_client.client import EtcdClient
 
-_IS_RESPONDING_NODE: Final = 0  # The `last_contact_ms` with which that node lists itself.
 _STYLES: Final = {
     "leader": "green",
     "member": "green",
@@ -217,7 +216,12 @@ def rotate(
         if not finish and sys.stdin.isatty():
             await _confirm_rotation(server, without, learners)
         if finish:
-            _confirm_finish(anyway=anyway)
+            warn(
+                "Finishing cuts off the TLS clients that trust only the old CA, and the "
+                "nodes cannot detect them. Give them the certificate from 'waypost ca'."
+            )
+            if not anyway and sys.stdin.isatty():
+                click.confirm("Finish the rotation?", abort=True, err=True)
 
         state = await request_access(server, request)
         if not output.is_for_people():
@@ -248,15 +252,6 @@ async def _confirm_rotation(
         outcome = "get the secret" if stays else "be excluded"
         warn(f"Node {member.name} at {member.address} will {outcome}.")
     click.confirm("Rotate the cluster secret?", abort=True, err=True)
-
-
-def _confirm_finish(*, anyway: bool) -> None:
-    warn(
-        "Finishing cuts off the TLS clients that trust only the old CA, and the "
-        "nodes cannot detect them. Give them the certificate from 'waypost ca'."
-    )
-    if not anyway and sys.stdin.isatty():
-        click.confirm("Finish the rotation?", abort=True, err=True)
 
 
 @cluster.command("status")
@@ -455,13 +450,10 @@ def _row(member: MemberView, last_index: int) -> list[Any]:
 
 
 def _last_contact_text(last_contact_ms: int) -> str:
-    """Format the time since the responding node heard from a member, or its special values."""
-    if last_contact_ms == _IS_RESPONDING_NODE:
+    if last_contact_ms == 0:  # The responding node lists itself.
         return "-"
     if last_contact_ms == UNREACHABLE:
         return "unreachable"
-
-    has_never_been_heard = last_contact_ms < 0
-    if has_never_been_heard:
+    if last_contact_ms < 0:
         return "never"
     return f"{last_contact_ms / 1000:.1f} s ago"

@@ -301,17 +301,17 @@ async def _drain(
     confirmation = output.confirmation_text(drained.watchers, drained.unseen, drained.unreached)
     undo = instance_command(UNDO_DRAIN, await core_of(registry).full_name(name), instance_id)
 
-    state = f"Drained {name}/{instance_id}, {confirmation}. "
     if drained.connections:
         state = (
             f"Draining {name}/{instance_id}, {confirmation}. It gets no new calls, but still has "
             f"{output.count_text(drained.connections, 'open connection')}. Repeat this command to "
             "count them again. "
         )
+    else:
+        state = f"Drained {name}/{instance_id}, {confirmation}. "
 
     output.print_event(
-        f"{state}"
-        "Clients that poll or cache, such as Spring, are not counted. "
+        f"{state}Clients that poll or cache, such as Spring, are not counted. "
         f"The drain outlasts a restart. Undo: {undo}",
         "draining" if drained.connections else "drained",
         service=name,

@@ -56,13 +56,10 @@ class _Line(NamedTuple):
 
 
 class _Journal:
-    """The log of one machine. A failure ends it with a warning.
-
-    The target is the machine's name for ssh, or "" for this machine.
-    """
+    """The log of one machine. A failure ends it with a warning."""
 
     def __init__(self, target: str) -> None:
-        self._target = target
+        self._target = target  # The machine's name for ssh, or "" for this machine.
         self._channel: Channel | None = None
         self.inventory = Inventory(target, [])
 

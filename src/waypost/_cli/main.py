@@ -145,15 +145,11 @@ def _command_groups() -> dict[str, dict[str, Command]]:
 
 def declared_commands() -> dict[str, Command]:
     """Return all subcommands by name, in the order of the help."""
-    by_name: dict[str, Command] = {}
-    for group in _command_groups().values():
-        by_name.update(group)
-    return by_name
+    groups = _command_groups().values()
+    return {name: command for group in groups for name, command in group.items()}
 
 
 class _LazyCommands(click.Group):
-    """A command group that imports its subcommands on demand."""
-
     def list_commands(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
         return list(declared_commands())
 
@@ -215,10 +211,7 @@ def _summary(command: Command) -> str:
 
 
 def _unavailable_command(name: str) -> click.Command:
-    """Build a placeholder for a command that needs the missing ``waypost[server]`` extra.
-
-    The placeholder accepts any arguments and fails with installation instructions.
-    """
+    """Build a command that accepts any arguments, and says how to install ``waypost[server]``."""
     return click.Command(
         name,
         callback=require_server,

@@ -38,13 +38,9 @@ TLS_PORT: Final = click.IntRange(0, 65_535)
 
 
 class GroupedCommand(click.Command):
-    """A command whose help lists its options under headings.
+    """A command whose help lists its options under headings."""
 
-    Attributes:
-        groups: The names of the options under each heading, separated by spaces. The remaining
-            options come first.
-    """
-
+    # The names of the options under each heading, separated by spaces. The others come first.
     groups: Mapping[str, str] = {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
@@ -105,9 +101,7 @@ def distinct_keys(
     _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[str, str], ...]:
     """Refuse a key that has two different values. Repeating the same pair is allowed."""
-    key_count = len(dict(pairs))
-    distinct_pair_count = len(set(pairs))
-    if key_count < distinct_pair_count:
+    if len(dict(pairs)) < len(set(pairs)):
         raise click.BadParameter("A key has two values. Name each key once.")
     return pairs
 
@@ -123,27 +117,23 @@ def with_options[F: Callable[..., Any]](*options: Callable[[F], F]) -> Callable[
     return decorate
 
 
-def address_option[F: Callable[..., Any]](command: F) -> F:
-    return click.option(
-        "--server",
-        envvar="WAYPOST",
-        default=SERVER_DEFAULT,
-        metavar="[TOKEN@]HOST:PORT",
-        help="The registry address or connection string. Separate multiple nodes with commas. "
-        f"[env: WAYPOST; default: {SERVER_DEFAULT}]",
-    )(command)
-
-
-def namespace_option[F: Callable[..., Any]](command: F) -> F:
-    """Add ``--namespace``. The command receives None if the client should choose the namespace."""
-    return click.option(
-        "--namespace",
-        callback=_validate_namespace,
-        metavar="NAME",
-        help="The namespace for service names that have none. Listings show only this namespace. "
-        "'/' selects no namespace, and lists all. [env: WAYPOST_NAMESPACE; default: that of the "
-        "connection string or the identity]",
-    )(command)
+address_option = click.option(
+    "--server",
+    envvar="WAYPOST",
+    default=SERVER_DEFAULT,
+    metavar="[TOKEN@]HOST:PORT",
+    help="The registry address or connection string. Separate multiple nodes with commas. "
+    f"[env: WAYPOST; default: {SERVER_DEFAULT}]",
+)
+secret_file_option = click.option(
+    "--secret-file",
+    type=click.Path(exists=True, dir_okay=False),
+    metavar="FILE",
+    help="Authenticate as an admin with the cluster secret in FILE.",
+)
+anyway_option = click.option(
+    "--anyway", is_flag=True, help="Proceed even if the change cuts off running clients."
+)
 
 
 def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | None) -> str | None:
@@ -161,13 +151,15 @@ def _validate_namespace(_: click.Context, _option: click.Parameter, text: str | 
     return namespace
 
 
-def secret_file_option[F: Callable[..., Any]](command: F) -> F:
-    return click.option(
-        "--secret-file",
-        type=click.Path(exists=True, dir_okay=False),
-        metavar="FILE",
-        help="Authenticate as an admin with the cluster secret in FILE.",
-    )(command)
+# The command receives None if the client should choose the namespace.
+namespace_option = click.option(
+    "--namespace",
+    callback=_validate_namespace,
+    metavar="NAME",
+    help="The namespace for service names that have none. Listings show only this namespace. "
+    "'/' selects no namespace, and lists all. [env: WAYPOST_NAMESPACE; default: that of the "
+    "connection string or the identity]",
+)
 
 
 def server_option(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -218,11 +210,9 @@ def _node_connection_string(data_dir: Path | None) -> str:
         )
 
     try:
-        return (
-            find_operator_connection_string()
-            if data_dir is None
-            else operator_connection_string(data_dir)
-        )
+        if data_dir is None:
+            return find_operator_connection_string()
+        return operator_connection_string(data_dir)
     except OSError as error:
         raise Unavailable(
             f"Cannot connect to the node's socket in {data_dir} ({error.strerror or error}). "
@@ -249,17 +239,11 @@ def is_json_chosen() -> bool:
     return context is not None and bool(context.meta.get(_JSON))
 
 
-def json_option[F: Callable[..., Any]](command: F) -> F:
-    """Add the ``--json`` flag, whose value ``is_json_chosen`` returns."""
-    return click.option(
-        "--json",
-        is_flag=True,
-        expose_value=False,
-        callback=_choose_json,
-        help="Print JSON even on a terminal, and print registry errors as JSON on stderr.",
-    )(command)
-
-
-anyway_option = click.option(
-    "--anyway", is_flag=True, help="Proceed even if the change cuts off running clients."
+# A command gets the flag from `is_json_chosen`, not as an argument.
+json_option = click.option(
+    "--json",
+    is_flag=True,
+    expose_value=False,
+    callback=_choose_json,
+    help="Print JSON even on a terminal, and print registry errors as JSON on stderr.",
 )

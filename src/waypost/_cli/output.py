@@ -7,7 +7,7 @@ loaded when needed for terminal output.
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain, islice
+from itertools import batched, chain
 from typing import Final
 
 import click
@@ -135,7 +135,7 @@ def print_table(headings: Sequence[str], rows: Iterable[Sequence[str | Text]], *
     block of heading and value pairs.
     """
     lines = chain(table_lines(headings, rows), *map(note_lines, notes))
-    while batch := list(islice(lines, _LINES_PER_WRITE)):
+    for batch in batched(lines, _LINES_PER_WRITE):
         _write("\n".join(batch))
 
 

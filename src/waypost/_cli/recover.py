@@ -49,7 +49,9 @@ def recover(directories: tuple[Path, ...], accept_data_loss: bool) -> int:
 
     agreed = accept_data_loss
     if not agreed and is_for_people and sys.stdin.isatty():
-        agreed = _confirm("Recover the cluster and discard these writes?")
+        # click.confirm may write its prompt to stderr, where a redirection would hide it.
+        print("Recover the cluster and discard these writes? [y/N] ", end="", flush=True)
+        agreed = sys.stdin.readline().strip().lower() in ("y", "yes")
     if agreed:
         force(recovery)
 
@@ -65,16 +67,6 @@ def recover(directories: tuple[Path, ...], accept_data_loss: bool) -> int:
     else:
         echo("Nothing was changed. Pass --accept-data-loss to recover without a prompt.")
     return exits.OK if agreed else exits.NOT_AS_WANTED
-
-
-def _confirm(question: str) -> bool:
-    """Ask a yes/no question on stdout, and return True if the user answers yes.
-
-    This function avoids ``click.confirm``, which may write the prompt to stderr. The user would not
-    see that prompt if stderr were redirected.
-    """
-    print(f"{question} [y/N] ", end="", flush=True)
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
 
 
 def _row(survivor: Survivor) -> list[str]:

@@ -18,7 +18,7 @@ from waypost._client.balance.pool import ServicePool
 from waypost._client.balance.refusal import why_none
 from waypost._client.registry import core_of
 from waypost.errors import NoInstance, Unauthenticated, UnknownService
-from waypost.model import AS_OF_KEY, HEALTHS, Record, is_resolvable
+from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable
 
 
 @click.command()
@@ -76,7 +76,8 @@ async def resolve(
         warn(f"The registry {why}. Showing a cached result from {result.age:.0f} s ago.")
 
     records = result.records
-    cut_off = sorted({record.site for record in records if _is_from_unreachable_site(record)})
+    # The registry adds this key to the instances of another site while it cannot reach that site.
+    cut_off = sorted({record.site for record in records if AS_OF_KEY in record.instance.meta})
     if cut_off:
         warn(
             f"Site {', '.join(cut_off)} is unreachable. Showing its instances as of "
@@ -110,11 +111,6 @@ async def resolve(
 
     if not records:
         await _explain_none(registry, name)
-
-
-def _is_from_unreachable_site(record: Record) -> bool:
-    # The registry adds this key to the instances of another site while it cannot reach that site.
-    return AS_OF_KEY in record.instance.meta
 
 
 async def _rule_of(registry: waypost.Registry, name: str) -> RoutingRule | None:

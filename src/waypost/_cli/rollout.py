@@ -213,19 +213,14 @@ async def promote(registry: waypost.Registry, name: str, version: str) -> None:
 
 
 class _Display:
-    """Shows the statuses of one rollout: in place on a terminal, and as JSON lines in a pipe.
-
-    Attributes:
-        _live: The area of the terminal that shows the status, or None while none is shown.
-        _warnings: The warnings that have been printed, so that none is repeated.
-        _phase: The main fields of the last status that was printed to a pipe. The next line is
-            printed when one of them changes, or after ``_REPEAT_S``.
-        _printed_s: When the last line was printed to a pipe.
-    """
+    """Shows the statuses of one rollout: in place on a terminal, and as JSON lines in a pipe."""
 
     def __init__(self) -> None:
-        self._live: Live | None = None
-        self._warnings = set[str]()
+        self._live: Live | None = None  # The terminal's area for the status, while one is shown.
+        self._warnings = set[str]()  # Those that were printed, so that none is repeated.
+
+        # The main fields and the time of the last status that was printed to a pipe. The next line
+        # is printed when a field changes, or after `_REPEAT_S`.
         self._phase: tuple[object, ...] = ()
         self._printed_s = 0.0
 
@@ -397,8 +392,7 @@ def _steps_text(current: RolloutStatus, color: str) -> Text:
 
 def _time_text(left_ms: int) -> str:
     whole_seconds = math.ceil(left_ms / 1000)
-    left_ns = whole_seconds * 10**9
-    return format_duration(left_ns)
+    return format_duration(whole_seconds * 10**9)
 
 
 def _cells(figures: VersionFigures) -> list[str]:

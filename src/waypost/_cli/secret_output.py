@@ -5,9 +5,8 @@ import os
 import stat
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any, Final, TextIO
+from typing import Final, TextIO
 
 import click
 import msgspec
@@ -18,18 +17,6 @@ from waypost._cli.output import echo
 lazy from waypost._server.pki.private_files import replace_private
 
 _SHARED: Final = stat.S_IRWXG | stat.S_IRWXO
-
-
-def output_option[F: Callable[..., Any]](command: F) -> F:
-    """Add the ``--output`` option, which the command receives as ``file``."""
-    return click.option(
-        "--output",
-        "file",
-        type=click.Path(dir_okay=False, readable=False, path_type=Path),
-        callback=require_writable,
-        metavar="FILE",
-        help="Write the result to FILE, which only you can read, instead of printing it.",
-    )(command)
 
 
 def require_writable(
@@ -47,6 +34,16 @@ def require_writable(
         error.filename = str(file)
         raise
     return file
+
+
+output_option = click.option(
+    "--output",
+    "file",
+    type=click.Path(dir_okay=False, readable=False, path_type=Path),
+    callback=require_writable,
+    metavar="FILE",
+    help="Write the result to FILE, which only you can read, instead of printing it.",
+)
 
 
 def deliver(line: str, file: Path | None, as_json: object = None) -> None:

@@ -5,7 +5,7 @@ from typing import Literal
 import click
 
 from waypost._base.protocol.native.admin_wire import AccessRequest
-from waypost._cli import exits, output
+from waypost._cli import output
 from waypost._cli.allow import MODES
 from waypost._cli.client_commands import run
 from waypost._cli.options import anyway_option, is_given, json_option, server_option
@@ -50,7 +50,7 @@ def secure(enforce: bool, back: bool, anyway: bool, server: str) -> int | None:
     return run(_secure(server, request), "change the authentication mode", server)
 
 
-async def _secure(server: str, request: AccessRequest) -> int:
+async def _secure(server: str, request: AccessRequest) -> None:
     state = await request_access(server, request)
 
     if output.is_for_people():
@@ -71,4 +71,3 @@ async def _secure(server: str, request: AccessRequest) -> int:
                 "secret_sent_in_clear_to": state.sent_to,
             }
         )
-    return exits.OK

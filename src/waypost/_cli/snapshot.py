@@ -234,13 +234,12 @@ def _is_damaged(directory: DirectoryContents) -> bool:
 
 
 def _print_directory(found: DirectoryContents) -> None:
-    # A peer may have announced a newer epoch, which this node has not started yet.
-    pending_epoch = found.left
     rows = [
         ("cluster", found.cluster),
         ("node", f"{found.node:08x}"),
         *_epoch_rows("epoch", found.epoch),
-        *_epoch_rows("pending epoch", pending_epoch),
+        # A peer may have announced a newer epoch, which this node has not started yet.
+        *_epoch_rows("pending epoch", found.left),
         ("log", f"entries {found.first} to {found.last}, committed at least up to {found.commit}"),
         ("last ballot", found.last_ballot),
         ("log files", f"{found.segments}, {output.size_text(found.log_bytes)}"),

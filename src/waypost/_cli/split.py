@@ -102,8 +102,13 @@ async def list_splits(registry: waypost.Registry) -> None:
 async def _show(registry: waypost.Registry, name: str) -> None:
     splits = (await registry.splits(name)).splits
     shown = splits[0] if splits else split_of(await core_of(registry).full_name(name), None)
-    records = await _records_of(registry, name)
-    healthy = _count_healthy(records)
+    records: Sequence[Record] = ()
+    with suppress(MissingSites):
+        records = (await registry.resolve(name, health="any")).records
+
+    healthy = Counter[str]()  # A version without a healthy instance is included with 0.
+    for record in records:
+        healthy[record.instance.version] += 1 if is_pickable(record) else 0
 
     if not output.is_for_people():
         output.print_json(msgspec.structs.asdict(shown) | {"healthy": healthy})
@@ -121,31 +126,15 @@ async def _show(registry: waypost.Registry, name: str) -> None:
         output.print_table(("VERSION", "SHARE", "HEALTHY INSTANCES"), rows)
 
     if records:
-        _warn_of_unserved(shown, records)
+        _warn_of_unserved(shown, records, healthy)
     else:
         names = [summary.shown_service for summary in (await registry.services()).services]
         warn(f"The service {name!r} has no instances.{did_you_mean(name, names)}")
 
 
-async def _records_of(registry: waypost.Registry, name: str) -> Sequence[Record]:
-    try:
-        return (await registry.resolve(name, health="any")).records
-    except MissingSites:
-        return ()
-
-
-def _count_healthy(records: Sequence[Record]) -> Counter[str]:
-    """Count the healthy instances by version. A version that has none is included with 0."""
-    healthy = Counter[str]()
-    for record in records:
-        healthy[record.instance.version] += 1 if is_pickable(record) else 0
-    return healthy
-
-
-def _warn_of_unserved(shown: Split, records: Sequence[Record]) -> None:
+def _warn_of_unserved(shown: Split, records: Sequence[Record], healthy: Counter[str]) -> None:
     """Warn of the versions that have a share of the calls, but no healthy instance."""
     rule = RoutingRule(shown.shares, rejected=shown.rejected)
-    healthy = _count_healthy(records)
     # These versions get calls. A version can get calls without a healthy instance, if its instances
     # are only suspect, which means that the registry has lost contact with them.
     usable = sorted(Offers(rule, records).counts)

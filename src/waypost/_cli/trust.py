@@ -8,7 +8,7 @@ from waypost._base.protocol.access.claims import NAME
 from waypost._base.protocol.access.identities import Grants, grants_text
 from waypost._base.protocol.access.trust_rules import LIFETIME_MS, TrustRule
 from waypost._base.protocol.native.admin_wire import AccessRequest, Ended
-from waypost._cli import exits, output
+from waypost._cli import output
 from waypost._cli.allow import connection_string_for, grant_options, require_namespace_option
 from waypost._cli.client_commands import run
 from waypost._cli.options import anyway_option, duration, json_option, pair, server_option
@@ -111,7 +111,9 @@ def add(
     Without --calls or --resolve, the workloads get --resolve '*', unless --agent is the only grant.
     The command warns if the node cannot load the issuer's keys, but still adds the rule.
     """
-    if not (_is_only_agent(grants) or grants.lookups):
+    only_agent = Grants(agent=grants.agent, namespace=grants.namespace)
+    is_only_agent = bool(grants.agent) and grants == only_agent
+    if not (is_only_agent or grants.lookups):
         grants = msgspec.structs.replace(grants, resolve=("*",))
 
     required = {("sub", glob) for glob in subjects} | set(claims)
@@ -134,11 +136,6 @@ def add(
     )
 
 
-def _is_only_agent(grants: Grants) -> bool:
-    """Return True if ``--agent`` is the only grant. ``--namespace`` does not count as a grant."""
-    return bool(grants.agent) and grants == Grants(agent=grants.agent, namespace=grants.namespace)
-
-
 @click.command("trust-rules", short_help="List the trust rules.")
 @server_option
 @json_option
@@ -156,7 +153,7 @@ def remove(name: str, server: str) -> int | None:
     return run(_remove(server, name), f"remove the trust rule {name}", server)
 
 
-async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> int:
+async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) -> None:
     if replaces:
         # If the existing rule has a namespace, --namespace must be given again. Otherwise, the
         # replacement would silently move the grants out of that namespace.
@@ -174,8 +171,7 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
     text = connection_string_for("jwt:FILE", server, state, namespace)
 
     if output.is_for_people():
-        has_ended_anything = state.ended != Ended()
-        if has_ended_anything:
+        if state.ended != Ended():
             echo(f"The change ended {_ended_text(state.ended)}.")
         if not state.keys_failure:
             echo("The node has loaded the issuer's keys.")
@@ -197,10 +193,9 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
             f"The rule was saved, but the node cannot load its keys ({state.keys_failure}). Repair "
             "the issuer or the rule's files, or correct the rule with --replace."
         )
-    return exits.OK
 
 
-async def _list(server: str) -> int:
+async def _list(server: str) -> None:
     rules = (await request_access(server, AccessRequest("list"))).rules
     rows: list[list[str]] = []
     for rule in rules:
@@ -214,14 +209,12 @@ async def _list(server: str) -> int:
         rows,
         if_empty="There are no trust rules.",
     )
-    return exits.OK
 
 
-async def _remove(server: str, name: str) -> int:
+async def _remove(server: str, name: str) -> None:
     ended = (await request_access(server, AccessRequest("distrust", name))).ended
     words = f"Removed the trust rule {name}, which ended {_ended_text(ended)}."
     output.print_event(words, "removed", name=name, ended=msgspec.structs.asdict(ended))
-    return exits.OK
 
 
 def _ended_text(ended: Ended) -> str:

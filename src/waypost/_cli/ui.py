@@ -26,7 +26,7 @@ import click
 from waypost._base.net.ip import is_loopback
 from waypost._base.os.terminal import sentence
 from waypost._base.protocol.access.connection_string import parse_connection_string
-from waypost._cli import exits, output
+from waypost._cli import output
 from waypost._cli.options import server_option
 from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
@@ -53,7 +53,7 @@ _TIMEOUT_S: Final = 30.0
     help="The local port to serve the console on. [default: a free port]",
 )
 @server_option
-def ui(port: int, server: str) -> int:
+def ui(port: int, server: str) -> None:
     """Open the web console in your browser, authenticated with your token.
 
     The printed link works in any number of tabs, but only in the first browser that opens it. The
@@ -68,7 +68,6 @@ def ui(port: int, server: str) -> int:
             output.print_json({"event": "ready", "url": page.link})
         with contextlib.suppress(KeyboardInterrupt):
             page.serve_forever()
-    return exits.OK
 
 
 class RegistryHttp:

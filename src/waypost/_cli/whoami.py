@@ -1,6 +1,6 @@
 """The ``waypost whoami`` command, which shows how the registry and the client see this process."""
 
-from typing import Any, Final
+from typing import Any
 
 import click
 import msgspec
@@ -10,17 +10,15 @@ from waypost._base.protocol.access.connection_string import is_static, parse_con
 from waypost._base.protocol.access.identities import OPERATOR, Whoami, grants_text
 from waypost._base.protocol.access.trust_rules import rule_name_of
 from waypost._base.protocol.native.wire import Inspect
-from waypost._cli import exits, output
+from waypost._cli import output
 from waypost._cli.client_commands import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
 from waypost.errors import Unavailable
 
-_NEVER_EXPIRES: Final = -1  # Makes `expiry_text` return "never". In `Whoami`, that value is 0.
-
 
 @click.command()
 @client_command("get the identity")
-async def whoami(registry: waypost.Registry) -> int:
+async def whoami(registry: waypost.Registry) -> None:
     """Show the identity, permissions and default namespace that apply to this shell.
 
     If the registry refuses the token or is unreachable, the command still shows the local settings.
@@ -69,7 +67,6 @@ async def whoami(registry: waypost.Registry) -> int:
 
     if error is not None:
         raise error
-    return exits.OK
 
 
 def _login_of(server: str) -> str:
@@ -101,7 +98,7 @@ def _rows(facts: dict[str, Any], caller: Whoami | None) -> list[tuple[str, str]]
             permissions = f"not checked, because the authentication mode is {caller.mode}"
         rows.append(("permissions", permissions))
         if facts["login"] in ("token", "jwt"):
-            left_ms = caller.token_left_ms or _NEVER_EXPIRES
+            left_ms = caller.token_left_ms or -1  # "Never" is 0 in `Whoami`, and -1 for the text.
             rows.append(("token expires", output.expiry_text(left_ms)))
 
     return [*rows, ("namespace", _namespace_text(facts["namespace"], facts["namespace_source"]))]

@@ -59,7 +59,7 @@ Next steps:
 
 
 class _LedgerWriter:
-    """A background writer that records which writes were acknowledged and when."""
+    """Registers instances of ``LEDGER``, and records which were acknowledged and when."""
 
     def __init__(self, registry: waypost.Registry) -> None:
         self._registry = registry
@@ -85,10 +85,7 @@ class _LedgerWriter:
         return bool(self._times) and self._times[-1] > timestamp
 
     def longest_gap_s(self, since: float) -> float:
-        """Return the longest gap in seconds between consecutive write acknowledgments.
-
-        Only gaps that end after the time ``since`` are considered.
-        """
+        """Return the longest gap between two acknowledgments that ends after the time ``since``."""
         gaps = (later - earlier for earlier, later in pairwise(self._times) if later > since)
         return max(gaps, default=0.0)
 
@@ -119,7 +116,7 @@ class _LedgerWatcher:
 
     def __init__(self, registry: waypost.Registry) -> None:
         self._watch = registry.watch(LEDGER)
-        self._changes: list[tuple[int, str]] = []
+        self.changes: list[tuple[int, str]] = []  # The revision and instance id of each write.
         self._task = asyncio.create_task(self._follow())
 
     async def stop(self) -> None:
@@ -127,14 +124,11 @@ class _LedgerWatcher:
         await self._task
 
     def has_seen(self, ids: Collection[str]) -> bool:
-        return set(ids) <= {id for _, id in self._changes}
-
-    def violations(self, acknowledged: Collection[str]) -> str:
-        return find_violations(self._changes, acknowledged)
+        return set(ids) <= {id for _, id in self.changes}
 
     async def _follow(self) -> None:
         async for change in self._watch:
-            self._changes.append((change.revision, change.record.instance.id))
+            self.changes.append((change.revision, change.record.instance.id))
 
 
 def find_violations(changes: Sequence[tuple[int, str]], acknowledged: Collection[str]) -> str:
@@ -183,12 +177,6 @@ class _ClusterScenario:
     Each node's name is one letter, so a string such as "abc" lists several nodes. Nodes a, b and c
     form the cluster, and node d later replaces one of them. ``go_on`` sets the attributes that need
     a running cluster.
-
-    Attributes:
-        _members: The process of each node that has been started and not replaced.
-        _traffic: The consumer's continuous calls.
-        _writer: Registers instances of the service ``LEDGER``, and notes which were acknowledged.
-        _watcher: Receives those writes through a watch.
     """
 
     def __init__(
@@ -198,7 +186,7 @@ class _ClusterScenario:
         self._processes = processes
         self._addresses = addresses
         self._initial_members = ",".join(f"{name}={addresses[name]}" for name in "abc")
-        self._members: dict[str, DemoProcess] = {}
+        self._members: dict[str, DemoProcess] = {}  # The nodes that were started and not replaced.
         self._registry: waypost.Registry
         self._traffic: Traffic
         self._writer: _LedgerWriter
@@ -222,19 +210,17 @@ class _ClusterScenario:
         self._writer = writer
         self._watcher = watcher
 
-        server = ",".join(self._addresses[name] for name in "abc")
         providers = [f"hello-{number}" for number in (1, 2)]
         await asyncio.gather(
             *(
                 self._processes.start_program(
-                    name, "waypost._cli.demo.provider", server, SERVICE, name, str(LEASE_S)
+                    name, "waypost._cli.demo.provider", self._server, SERVICE, name, str(LEASE_S)
                 )
                 for name in providers
             )
         )
 
-        service = registry.service(SERVICE, "round_robin")
-        self._traffic = Traffic(service)
+        self._traffic = Traffic(registry.service(SERVICE, "round_robin"))
 
         try:
             async with self._traffic.running(self._screen.show(self._traffic, self._writes)):
@@ -373,11 +359,9 @@ class _ClusterScenario:
             f"{len(lost)} missing",
         )
 
-        violations = watcher.violations(acknowledged)
+        violations = find_violations(watcher.changes, acknowledged)
         screen.check(
-            "A watcher received every write exactly once and in order",
-            not violations,
-            violations,
+            "A watcher received every write exactly once and in order", not violations, violations
         )
 
         counts = f"{len(acknowledged)}, {len(writer.failed)}, {len(lost)}"
@@ -387,8 +371,7 @@ class _ClusterScenario:
 
     async def _check_nothing_lost(self, began: float) -> None:
         acknowledged = set(self._writer.acknowledged)
-        result = await self._registry.resolve(LEDGER, health="any", consistency="linearizable")
-        lost = acknowledged - {record.instance.id for record in result.records}
+        lost = acknowledged - await _ledger_ids(self._registry)
 
         self._screen.check(
             f"All {len(acknowledged)} acknowledged writes are present, and no write failed",
@@ -400,8 +383,7 @@ class _ClusterScenario:
     async def _ids_at(self, name: str) -> set[str]:
         """Return the ids of the writer's instances, as read through one node."""
         async with waypost.connect(self._addresses[name], cache_dir=None) as registry:
-            result = await registry.resolve(LEDGER, health="any", consistency="linearizable")
-        return {record.instance.id for record in result.records}
+            return await _ledger_ids(registry)
 
     async def _start_member(self, name: str, *join_options: str) -> None:
         """Start a node with ``join_options``, or else as one of the initial members."""
@@ -426,10 +408,7 @@ class _ClusterScenario:
         return await until_given(look, "a leader")
 
     async def _replace(self, lost: str, newcomer: str) -> None:
-        """Replace the failed member with the new node.
-
-        The request is retried until the new node has caught up with the leader.
-        """
+        """Replace a member, retrying until the new node has caught up with the leader."""
 
         async def look() -> ClusterState | None:
             with suppress(Unavailable):
@@ -467,3 +446,8 @@ class _ClusterScenario:
 
     def _writes(self) -> str:
         return f"{self._writer.rate(WINDOW_S):.0f} writes/s acknowledged"
+
+
+async def _ledger_ids(registry: waypost.Registry) -> set[str]:
+    result = await registry.resolve(LEDGER, health="any", consistency="linearizable")
+    return {record.instance.id for record in result.records}

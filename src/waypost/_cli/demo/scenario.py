@@ -70,24 +70,19 @@ class _Scenario:
 
     ``begin`` starts the registry's process. ``go_on`` gets a client of that registry, and sets the
     attributes that depend on it. Times such as ``began`` are values of ``time.monotonic()``.
-
-    Attributes:
-        server: The registry's address, once it has started.
-        _providers: The providers in the order of their starts, without the one that step 2 kills.
-        _service: The consumer's view of the providers.
-        _traffic: The consumer's continuous calls, with a sample for each call.
     """
 
     def __init__(self, screen: DemoScreen, processes: DemoProcesses) -> None:
         self._screen = screen
         self._processes = processes
         self._registry_process: DemoProcess
+        # In the order of their starts, without the provider that step 2 kills.
         self._providers: list[DemoProcess] = []
         self._registry: Registry
         self._service: Service
         self._traffic: Traffic
         (self._port,) = free_ports(1)  # The registry needs the same port after its restart.
-        self.server = ""
+        self.server = ""  # The registry's address, once it has started.
 
     async def begin(self) -> None:
         screen = self._screen

@@ -157,12 +157,9 @@ def _report(findings: list[Finding]) -> int:
 def _default_registry(data_dir: Path | None) -> ConnectionString | None:
     """Return the connection string from $WAYPOST, or else from the local node's operator socket."""
     with contextlib.suppress(OSError):
-        connection_string = os.environ.get(ADDRESS_VARIABLE)
-        if not connection_string and data_dir:
-            connection_string = operator_connection_string(data_dir)
-        elif not connection_string:
-            connection_string = find_operator_connection_string()
-
+        connection_string = os.environ.get(ADDRESS_VARIABLE) or (
+            operator_connection_string(data_dir) if data_dir else find_operator_connection_string()
+        )
         if connection_string:
             return parse_connection_string(connection_string)
     return None
@@ -220,10 +217,8 @@ async def _collect_parts(
                 member_names[address] = member["name"]
     await asyncio.gather(*map(add, member_names.keys() - errors.keys()))
 
-    errors_by_name = {
-        member_names.get(address, str(address)): error for address, error in errors.items()
-    }
-    return nodes, errors_by_name
+    by_name = {member_names.get(address, str(address)): error for address, error in errors.items()}
+    return nodes, by_name
 
 
 async def _fetch_part(address: Address, registry: ConnectionString | None) -> Any:

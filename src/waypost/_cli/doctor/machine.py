@@ -36,7 +36,6 @@ FILES_BAD: Final = 1_024  # Linux's traditional limit on open files.
 FILES_POOR: Final = 65_536  # The recommended limit, as each client connection uses a file.
 _NAPS: Final = 50
 _NAP_S: Final = 0.005  # Each sleep in the test of scheduling delays, which takes about 0.25 s.
-_VOLATILE: Final = ("tmpfs", "ramfs")  # These file systems keep their data only in memory.
 
 
 def check_clock() -> list[Finding]:
@@ -51,27 +50,18 @@ def check_clock() -> list[Finding]:
     utc = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime())
     clock = f"{utc} UTC (used for timestamps and HTTPS, but not for consensus)"
 
+    text = f"The longest scheduling delay was {worst:.1f} ms."
     if worst < STALL_GOOD_MS:
-        scheduling = Finding(
-            "scheduling", "good", f"The longest scheduling delay was {worst:.1f} ms."
-        )
+        scheduling = Finding("scheduling", "good", text)
     else:
-        scheduling = Finding(
-            "scheduling",
-            "poor",
-            f"The longest scheduling delay was {worst:.1f} ms. Delays above {STALL_GOOD_MS:g} ms "
-            "can trigger elections.",
-            "Give this machine more CPU, or run fewer other programs on it.",
-        )
+        text += f" Delays above {STALL_GOOD_MS:g} ms can trigger elections."
+        remedy = "Give this machine more CPU, or run fewer other programs on it."
+        scheduling = Finding("scheduling", "poor", text, remedy)
     return [Finding("clock", "note", clock), scheduling]
 
 
 def check_files() -> Finding:
-    """Check that the hard limit on open files is high enough.
-
-    The soft limit does not matter, because a node raises its soft limit to the hard limit at
-    startup.
-    """
+    """Check the hard limit on open files, to which a node raises its soft limit at startup."""
     try:
         import resource
     except ImportError:  # Windows has no resource module.
@@ -102,25 +92,18 @@ def check_disk(directory: Path) -> list[Finding]:
 
     findings = [_check_room(existing)]
     kind = file_system_of(existing)
-    if kind in _VOLATILE:
-        findings.append(
-            Finding(
-                "disk",
-                "bad",
-                f"{existing} is on a {kind} file system, so its data is lost on reboot.",
-                "Put the data directory on a persistent disk.",
-            )
-        )
+    if kind in ("tmpfs", "ramfs"):
+        text = f"{existing} is on a {kind} file system, so its data is lost on reboot."
+        remedy = "Put the data directory on a persistent disk."
+        findings.append(Finding("disk", "bad", text, remedy))
 
     try:
-        return [*findings, judge_fsyncs(time_fsyncs(existing))]
+        findings.append(judge_fsyncs(time_fsyncs(existing)))
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         remedy = "Make the directory writable for the user that runs the node."
-        return [
-            *findings,
-            Finding("fsync", "bad", f"Cannot write to {existing} ({reason}).", remedy),
-        ]
+        findings.append(Finding("fsync", "bad", f"Cannot write to {existing} ({reason}).", remedy))
+    return findings
 
 
 def _check_room(directory: Path) -> Finding:
@@ -216,13 +199,11 @@ def check_data(directory: Path) -> Finding:
     text = " ".join([text, *map(sentence, report.damage)])
 
     if contents is None or report.is_suspect or report.unreadable:
-        return Finding(
-            "data",
-            "bad",
-            text,
+        remedy = (
             "A cluster member repairs itself from its peers. For a single node, restore a "
-            "backup. Run 'waypost snapshot inspect' for details.",
+            "backup. Run 'waypost snapshot inspect' for details."
         )
+        return Finding("data", "bad", text, remedy)
     if report.damage:
         return Finding("data", "bad" if report.failed_entry else "note", text)
     return Finding("data", "good", text)

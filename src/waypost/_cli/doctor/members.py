@@ -68,7 +68,13 @@ async def check_members(
         *(look(name, address, registry) for name, address in members.items())
     )
 
-    unasked = _other_members(seen, known=set(map(str, members.values())))
+    known = set(map(str, members.values()))
+    reported = (member for node in seen if node.cluster for member in node.cluster.members)
+    unasked = {
+        member.address: member.name
+        for member in reported
+        if member.address and member.address not in known
+    }
     seen += await asyncio.gather(
         *(look(name, parse_addresses(address)[0], registry) for address, name in unasked.items())
     )
@@ -90,25 +96,9 @@ async def check_members(
     return findings
 
 
-def _other_members(seen: Sequence[Seen], known: set[str]) -> dict[str, str]:
-    """Return the names of the reported members by their addresses, except for ``known`` ones."""
-    names: dict[str, str] = {}
-    for node in seen:
-        if node.cluster is None:
-            continue
-        for member in node.cluster.members:
-            if member.address and member.address not in known:
-                names[member.address] = member.name
-    return names
-
-
 def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:
     """Report the members that were not queried because their addresses are unknown."""
-    members = set[str]()
-    for node in seen:
-        if node.status:
-            members.update(node.status.members)
-
+    members = {name for node in seen if node.status for name in node.status.members}
     if missed := sorted(members - {node.name for node in seen}):
         text = f"Did not check {', '.join(missed)}, because the member list is not available."
         return [Finding("members", "poor", text, "Pass the address of every member to --cluster.")]
@@ -120,12 +110,8 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     try:
         connection = await open_connection(address, TIMEOUT_S, ClientOrigin(registry))
     except Unauthenticated as error:
-        token = Finding(
-            "token",
-            "bad",
-            error.message,
-            "Set $WAYPOST to the connection string printed by 'waypost allow'.",
-        )
+        remedy = "Set $WAYPOST to the connection string printed by 'waypost allow'."
+        token = Finding("token", "bad", error.message, remedy)
         return Seen(name, str(address), unready_reason="Authentication failed.", security=(token,))
     except WaypostError as error:
         if registry is not None and address in registry.addresses:
@@ -148,14 +134,7 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     finally:
         connection.abort("The check is complete.")
 
-    return Seen(
-        name=status.node,
-        address=str(address),
-        status=status,
-        cluster=cluster,
-        ms=ms,
-        security=tuple(security),
-    )
+    return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
 
 
 async def _member_list(connection: NodeConnection) -> ClusterState | None:
@@ -176,8 +155,7 @@ async def _check_security(
 
     findings = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
     left_ms = connection.welcome.token_left_ms
-    expires_soon = 0 < left_ms < WARN_OF_END_MS
-    if expires_soon:
+    if 0 < left_ms < WARN_OF_END_MS:
         text = f"The token expires in {format_time_left(left_ms)}."
         findings.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
     elif registry is not None and registry.token:
@@ -283,13 +261,8 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
     if all(status.engine == "etcd" for status in statuses.values()):
         findings.append(Finding("leader", "note", "The log is in etcd, so there is no leader."))
     elif any(status.leader for status in statuses.values()):
-        findings.append(
-            compare(
-                "leader",
-                "poor",
-                "Run this command again. If the nodes still disagree, check the network.",
-            )
-        )
+        remedy = "Run this command again. If the nodes still disagree, check the network."
+        findings.append(compare("leader", "poor", remedy))
     else:
         remedy = (
             "Start the members that are down. If they are permanently lost, run 'waypost "

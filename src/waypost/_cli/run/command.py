@@ -49,10 +49,8 @@ class _CommandWithProgram(GroupedCommand):
         command = tuple(args[end + 1 :])
         ctx.params["command"] = command
 
-        has_command = bool(command) and command[0] != ""
-        has_program = has_command or ctx.params.get("file") is not None
-        is_malformed = bool(rest) or not has_program
-        if is_malformed and not ctx.resilient_parsing:
+        has_program = (command and command[0]) or ctx.params.get("file") is not None
+        if (rest or not has_program) and not ctx.resilient_parsing:
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
         return rest
 
@@ -60,10 +58,7 @@ class _CommandWithProgram(GroupedCommand):
         return [*super().collect_usage_pieces(ctx), "-- CMD..."]
 
 
-@click.command(
-    cls=_CommandWithProgram,
-    context_settings={"allow_extra_args": True},
-)
+@click.command(cls=_CommandWithProgram, context_settings={"allow_extra_args": True})
 @click.argument("name", required=False)
 @click.option(
     "--file",
@@ -115,14 +110,17 @@ def run(
     if confirmation is not None and not _may_start(written, confirmation, server):
         return 0
 
-    return _run_from_file(
-        written,
-        service=name if written.kind == "service" else None,
-        command=command,
-        flags=flags,
-        connection=connection,
-        confirmation=confirmation,
-    )
+    with _recording_errors(written, {**flags, **connection}, confirmation):
+        program = _on_this_machine(written, flags)
+    if command:
+        program = replace(program, command=command)
+
+    service = name if written.kind == "service" else None  # A worker or a job is not registered.
+    options = {**program.options, **connection}
+    with _recording_errors(written, options, confirmation), _naming_keys():
+        stop_signal = _stop_signal_of(options)
+        invocation = Invocation(service, command, options, stop_signal, program, confirmation)
+        return run_program(invocation)
 
 
 def _read_program(file: Path, name: str, namespace: str | None) -> FileProgram:
@@ -140,37 +138,6 @@ def _may_start(program: FileProgram, confirmation: Path, server: str) -> bool:
     """Wait until a deployed program may start. Return False to end this command."""
     is_job = program.kind == "job"
     return check_in_child(lambda: asyncio.run(may_start(confirmation, server, is_job=is_job)))
-
-
-def _run_from_file(
-    written: FileProgram,
-    *,
-    service: str | None,
-    command: tuple[str, ...],
-    flags: OptionValues,
-    connection: Mapping[str, Any],
-    confirmation: Path | None,
-) -> int:
-    """Run a program of a file to its end, and return its exit code.
-
-    Args:
-        written: The program as it is written.
-        service: The name to register, or None for a worker or a job.
-        command: The command after ``--``. Unless it is empty, it replaces the file's command.
-        flags: The options on the command line, which override the file.
-        connection: The values of ``--server`` and ``--namespace``.
-        confirmation: The value of ``--confirmation``.
-    """
-    with _recording_errors(written, {**flags, **connection}, confirmation):
-        program = _on_this_machine(written, flags)
-    if command:
-        program = replace(program, command=command)
-
-    options = {**program.options, **connection}
-    with _recording_errors(written, options, confirmation), _naming_keys():
-        stop_signal = _stop_signal_of(options)
-        invocation = Invocation(service, command, options, stop_signal, program, confirmation)
-        return run_program(invocation)
 
 
 @contextmanager
@@ -218,13 +185,8 @@ def _upstreams_to_open(program: LocalProgram) -> list[str]:
     proxy already listens on that port, and the command calls through that proxy.
     """
     fixed_ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
-    open_ports = [port for port in fixed_ports if is_offered_by_replica(port)]
-
-    def is_already_open(upstream: str) -> bool:
-        return any(upstream.endswith(f":{port}") for port in open_ports)
-
-    upstreams = value_of(program.options, "upstream")
-    return [upstream for upstream in upstreams if not is_already_open(upstream)]
+    endings = tuple(f":{port}" for port in fixed_ports if is_offered_by_replica(port))
+    return [text for text in value_of(program.options, "upstream") if not text.endswith(endings)]
 
 
 def _on_this_machine(written: FileProgram, flags: OptionValues) -> LocalProgram:

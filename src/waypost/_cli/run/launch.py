@@ -12,7 +12,7 @@ the options (``variables_from_options``), from the program's table in ``--file``
 import os
 import socket
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -127,13 +127,9 @@ def prepare_launch(
     variables: dict[str, str],
     upstream_arguments: Sequence[str],
 ) -> Launch:
-    """Open the upstreams, and complete the program's variables and command.
+    """Open the upstreams, and complete the variables and the command.
 
-    Args:
-        command: The command to run if there is no ``program``.
-        program: The program of ``--file``, if any.
-        variables: The variables from the options and from the file.
-        upstream_arguments: The values of ``--upstream``.
+    The ``program`` of ``--file``, if there is one, has its own command.
     """
     _refuse_leaving_namespace(upstream_arguments, program, os.environ | variables)
 
@@ -208,14 +204,9 @@ def _open_upstreams(
     return upstreams, local_addresses
 
 
-class _UpstreamArgument(NamedTuple):
-    text: str  # Either SERVICE:PORT, or the name of a variable.
-    port_variable: str | None  # Holds the port, if the variable `text` holds only a host.
-
-
 def _pair_hosts_with_ports(
     arguments: Sequence[str], environment: Mapping[str, str]
-) -> list[_UpstreamArgument]:
+) -> Iterator[tuple[str, str | None]]:
     """Drop repeated values of ``--upstream``, and join each host variable with its port variable.
 
     A variable that holds a number is the port for the variable before it. For example, with
@@ -223,12 +214,8 @@ def _pair_hosts_with_ports(
     ``(DB_HOST, DB_PORT)``.
     """
     remaining = deque(dict.fromkeys(arguments))
-
-    paired: list[_UpstreamArgument] = []
     while remaining:
         text = remaining.popleft()
-        is_variable = ":" not in text
+        is_variable = ":" not in text  # Otherwise, it is SERVICE:PORT.
         is_followed_by_port = bool(remaining) and environment.get(remaining[0], "").isdecimal()
-        port_variable = remaining.popleft() if is_variable and is_followed_by_port else None
-        paired.append(_UpstreamArgument(text, port_variable))
-    return paired
+        yield text, remaining.popleft() if is_variable and is_followed_by_port else None

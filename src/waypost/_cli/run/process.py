@@ -256,7 +256,7 @@ def _server_of(
             port=options.get("mtls_port"),
             open_paths=value_of(options, "open"),
             expects_enforcement=file_entry is not None and file_entry.mtls == "enforced",
-            is_deployed=invocation.confirmation is not None,
+            is_deployed=invocation.is_deployed,
             is_in_file=file_entry is not None,
         )
 
@@ -273,10 +273,9 @@ def _guard_of(invocation: Invocation) -> StandingGuard | None:
     deploy forbids it to run. A job or a program that was started by hand has no guard.
     """
     file_entry = invocation.file_entry
-    if file_entry is None or not invocation.is_deployed or file_entry.kind == "job":
+    if file_entry is None or invocation.confirmation is None or file_entry.kind == "job":
         return None
 
-    assert invocation.confirmation is not None
     paths = *file_entry.table.volumes, *file_entry.table.temporary
     find_lost = partial(lost_paths, file_entry.file.absolute().parent, paths)
     server = invocation.options["server"]

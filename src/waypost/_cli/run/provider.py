@@ -10,7 +10,6 @@ import asyncio
 import contextlib
 import signal
 import socket
-from typing import Final
 
 import click
 import msgspec
@@ -32,11 +31,6 @@ from waypost._client.lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
 from waypost._client.lifecycle.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.model import Instance
-
-_ENDED_EARLY: Final = (
-    "The program exited before the drain was complete, so requests may have failed. Send stop "
-    "signals only to 'waypost run' (with systemd, set KillMode=mixed)."
-)
 
 
 def _drained_text(result: Drained) -> str:
@@ -150,10 +144,9 @@ class RunCommand(_Command):
         *,
         is_deployed: bool,
     ) -> None:
-        """If ``stop_signal`` is 0, the program gets the signal that this process has received."""
         super().__init__(server, ready_socket)
         self._server = server
-        self._stop_signal = stop_signal
+        self._stop_signal = stop_signal  # With 0, the program gets the signal that we received.
         self._is_deployed = is_deployed
         self._is_program_stopping = False
         self._has_registered = False
@@ -222,7 +215,10 @@ class RunCommand(_Command):
         elif not self._signal:  # Nobody asked the program to stop.
             self._server.crash = self._program.crash
         elif not self._is_program_stopping:  # The drain was still in progress.
-            warn(_ENDED_EARLY)
+            warn(
+                "The program exited before the drain was complete, so requests may have failed. "
+                "Send stop signals only to 'waypost run' (with systemd, set KillMode=mixed)."
+            )
         self._lifecycle.stop("leave")
 
     async def _stop_program(self) -> None:

@@ -7,7 +7,7 @@ terminal and never to a log.
 """
 
 import shlex
-from typing import Any
+from typing import Any, Final
 
 import click
 
@@ -31,6 +31,8 @@ from waypost._server.registry.auth.principals import OperatorPrincipal
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.writer import write_for
 from waypost.errors import WaypostError
+
+_INSECURE_EFFECT: Final = "to let any client read and change everything"
 
 
 def read_join(text: str | None) -> tuple[tuple[str, ...], ConnectionString | None]:
@@ -69,10 +71,9 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
 
     identity = member_identity(data_dir)
     has_stored_secret = data_dir and secret_path(data_dir).exists()
-    if has_stored_secret or (identity and identity.fingerprint):
-        return True
-
-    _require_way_to_secure(options, host, has_registry=identity is not None, is_invited=is_invited)
+    if not (has_stored_secret or (identity and identity.fingerprint)):
+        has_registry = identity is not None
+        _require_way_to_secure(options, host, has_registry=has_registry, is_invited=is_invited)
     return True
 
 
@@ -90,8 +91,7 @@ def _require_way_to_secure(
         raise click.UsageError(
             f"The registry in {data_dir} does not require authentication, but {host} is reachable "
             "from other machines. Start the node with its previous options and run 'waypost "
-            "secure' first, or add "
-            f"--insecure {_INSECURE_EFFECT}."
+            f"secure' first, or add --insecure {_INSECURE_EFFECT}."
         )
 
     if options["secret_file"] or is_invited:
@@ -114,9 +114,6 @@ def _require_way_to_secure(
             "invite' to --join, or add --secret-file FILE. If the cluster is open, add "
             "--insecure."
         )
-
-
-_INSECURE_EFFECT = "to let any client read and change everything"
 
 
 async def access_hints(server: Server, data_dir: str) -> str:
@@ -169,9 +166,7 @@ async def _invites(node: Node) -> list[str]:
     commands: list[Command] = [PutInvite(sha256_of(invite), "", INVITE_MS) for invite in invites]
     try:
         await write_for(node, OperatorPrincipal(node.writes, protocol="terminal"), commands)
-    # If the invites cannot be stored, for example because the disk is full, start the node without
-    # them.
-    except WaypostError:
+    except WaypostError:  # The disk may be full. The node starts without invites.
         return []
 
     return [

@@ -81,9 +81,7 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     secret = read_cluster_secret(options["secret_file"]).text if options["secret_file"] else ""
 
     old_state = _cluster_state()
-    was_running = (
-        node_unit.unit_property("MainPID") != "0"
-    )  # systemd reports 0 for a unit without a process.
+    was_running = node_unit.unit_property("MainPID") != "0"  # 0 stands for no process.
     if old_state is not None and not was_running:
         raise Rejected(f"A node outside systemd uses {USUAL_DATA_DIR}. Stop it, and try again.")
     pending_join = _pending_join(join, old_state, is_learner=options["learner"])

@@ -39,13 +39,13 @@ def read_address(text: str) -> tuple[str, int]:
         ) from None
 
 
-def _names(text: str) -> tuple[str, ...]:
+def _items(text: str) -> tuple[str, ...]:
     return tuple(filter(None, text.split(",")))
 
 
 def _with(text: str) -> set[str]:
     """Parse ``--with``, which names the APIs of extensions. They are disabled by default."""
-    names = set(_names(text))
+    names = set(_items(text))
     if always := sorted(names.intersection(OPTIONAL_APIS)):
         raise click.BadParameter(f"{always[0]!r} is enabled by default. Remove it from --with.")
     return _known_apis(names, extensions.apis())
@@ -53,7 +53,7 @@ def _with(text: str) -> set[str]:
 
 def _without(text: str) -> set[str]:
     """Parse ``--without``, which names built-in APIs. They are enabled by default."""
-    names = set(_names(text))
+    names = set(_items(text))
     if never := sorted(names.intersection(extensions.apis())):
         raise click.BadParameter(
             f"{never[0]!r} is disabled unless --with names it. Remove it from --without."
@@ -71,7 +71,7 @@ def _known_apis(names: set[str], known: Collection[str]) -> set[str]:
 
 
 def _host_names(text: str) -> list[str]:
-    names = list(filter(None, text.split(",")))
+    names = list(_items(text))
     for name in names:
         if not _HOST_NAME.fullmatch(name):
             raise click.BadParameter(
@@ -93,7 +93,7 @@ def _networks(text: str) -> list[str]:
 def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str, ...]) -> Limits:
     """Parse the values of ``--limit``, each of which has the form ``NAME=N[,NAME=N]``."""
     limits: dict[str, int] = {}
-    for item in filter(None, ",".join(items).split(",")):
+    for item in _items(",".join(items)):
         name, _, number = item.partition("=")
         if name not in Limits.__struct_fields__:
             raise click.BadParameter(none_of(name, Limits.__struct_fields__))
@@ -106,12 +106,9 @@ def _limits(_context: click.Context, _option: click.Parameter, items: tuple[str,
 
 
 def _ttls(text: str) -> dict[str, int]:
-    """Parse ``--dns-ttl`` into a map from service name to TTL.
-
-    The default TTL is stored under the empty string.
-    """
+    """Parse ``--dns-ttl`` into TTLs by service name. The default TTL has the name ""."""
     ttls: dict[str, int] = {}
-    for item in filter(None, text.split(",")):
+    for item in _items(text):
         service, named, seconds = item.rpartition("=")
         if not seconds.isdecimal() or int(seconds) > TTL_S_MAX:
             raise click.BadParameter(
@@ -126,7 +123,7 @@ def _ttls(text: str) -> dict[str, int]:
 
 
 def _dns_servers(text: str) -> tuple[tuple[str, int], ...]:
-    return tuple(_dns_server(item) for item in filter(None, text.split(",")))
+    return tuple(map(_dns_server, _items(text)))
 
 
 def _dns_server(text: str) -> tuple[str, int]:
@@ -289,14 +286,13 @@ API_OPTIONS: Final = (
         "--check-scripts",
         is_flag=True,
         help="Run script health checks (Consul's Args, which need '--with consul') registered "
-        "from this machine. In an "
-        "open registry, this lets any local user run commands as the registry's user "
-        "through the HTTP port. A secured registry accepts script checks only through "
-        "its Unix socket.",
+        "from this machine. In an open registry, this lets any local user run commands as the "
+        "registry's user through the HTTP port. A secured registry accepts script checks only "
+        "through its Unix socket.",
     ),
     click.option(
         "--shut-out",
-        type=_names,
+        type=_items,
         default="",
         metavar="NAME[,NAME]",
         help="Refuse the writes of these identities, IP addresses or commands. Use the names "
@@ -419,7 +415,7 @@ def _parse_site(text: str) -> tuple[str, str]:
         raise ValueError(
             "The address is missing. Use NAME=HOST:PORT or NAME=@FILE, as in b=10.2.0.1:8300."
         )
-    return _label(name).lower(), address
+    return _label(name), address
 
 
 def _validate_site_name(name: str, own_name: str, earlier_names: Collection[str]) -> None:

@@ -187,14 +187,6 @@ class _Application:
 
     A run has three phases, each of which polls the replicas. ``_start`` starts them in order.
     ``_serve`` or ``_run_command`` then watches them, and ``_stop`` stops them.
-
-    Attributes:
-        _announced: The left-out programs whose commands have been printed.
-        _labels: The colored names with which the lines of the replicas begin.
-        _ports: A free port for each replica, which it gets unless its program has a fixed one.
-        _signals: The stop signals that have arrived. The handler only records them. The first one
-            begins an orderly stop, and a further one kills the processes.
-        _reminded_s: When the pause before the next "Waiting for" line began.
     """
 
     def __init__(
@@ -210,7 +202,7 @@ class _Application:
         self._registry = registry
         self._prerequisites = selection.prerequisites
         self._left_out = selection.left_out
-        self._announced = set[str]()
+        self._announced = set[str]()  # The left-out programs whose commands have been printed.
         self._replicas = replicas
 
         names = ["waypost", *(replica.name for replica in replicas)]
@@ -223,11 +215,14 @@ class _Application:
         }
         self._own_label = click.style("waypost".ljust(width), bold=True)
 
-        self._ports = dict(zip(self._replicas, free_ports(len(self._replicas)), strict=True))
+        # A replica gets its free port unless its program has a fixed one.
+        self._ports = dict(zip(replicas, free_ports(len(replicas)), strict=True))
         self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
-        self._signals = list[int]()
-        self._reminded_s = time.monotonic()
+        self._reminded_s = time.monotonic()  # The start of the pause between "Waiting for" lines.
 
+        # The handler only records the signals. The first begins an orderly stop, and a further one
+        # kills the processes.
+        self._signals = list[int]()
         for number in (*signals.STOP, *signals.HANGUP):
             is_ignored = signal.getsignal(number) == signal.SIG_IGN  # As under nohup.
             if number == signal.SIGINT or not is_ignored:
@@ -259,9 +254,7 @@ class _Application:
             The replica whose end keeps the application from starting. The result is None if all
             replicas are ready, or if a signal has arrived.
         """
-        awaited = set[str]()
-        for names in self._prerequisites.values():
-            awaited |= names
+        awaited = self._prerequisites_of(self._prerequisites)
 
         while not self._signals:
             missing = {name for name in self._left_out if not self._registry.is_ready(name)}
@@ -283,12 +276,16 @@ class _Application:
             time.sleep(_BUSY_POLL_S)
         return None
 
+    def _prerequisites_of(self, names: Iterable[str]) -> set[str]:
+        return {needed for name in names for needed in self._prerequisites[name]}
+
     def _follow_start(self, replica: Replica, *, is_awaited: bool) -> bool:
         """Update ``is_ready`` of a started replica. Return False if its end prevents the start."""
         has_just_ended = replica.poll()
         if has_just_ended:
             self._report_end(replica)
-            if _end_prevents_start(replica, is_awaited=is_awaited):
+            must_keep_running = replica.program.kind != "job"
+            if must_keep_running or (is_awaited and replica.status != 0):
                 return False
             replica.is_ready = True  # Its end is harmless, so nothing has to wait for it any more.
         elif not replica.is_ready:
@@ -297,15 +294,11 @@ class _Application:
 
     def _remind_of_start(self, unready: set[str], missing: set[str]) -> None:
         """Name the replicas that are still starting, and the left-out programs that others need."""
-        needed = set[str]()
-        for name in unready:
-            needed |= self._prerequisites[name]
-
         slow = [
             replica for replica in self._replicas if replica.is_running and not replica.is_ready
         ]
         # Ask the user for a left-out program only after its command has been printed.
-        needed_from_user = needed & missing & self._announced
+        needed_from_user = self._prerequisites_of(unready) & missing & self._announced
         self._remind("Waiting for {}.", slow, needed_from_user)
 
     def _login_of(self, program: FileProgram) -> str:
@@ -478,10 +471,7 @@ class _Application:
             self._say("Stopping the programs, callers first.")
 
         while running := [replica for replica in self._replicas if replica.is_running]:
-            called = set[str]()
-            for replica in running:
-                called |= self._prerequisites[replica.service]
-
+            called = self._prerequisites_of(replica.service for replica in running)
             for replica in running:
                 if replica.poll():
                     self._report_end(replica)
@@ -529,10 +519,3 @@ def _print_line(label: str, text: str) -> None:
     """Print one line on stderr, in one piece. A closed terminal is not an error."""
     with suppress(OSError, ValueError):
         click.echo(f"{label} | {text}", err=True)
-
-
-def _end_prevents_start(replica: Replica, *, is_awaited: bool) -> bool:
-    """Return True if the application cannot start, now that this replica has ended."""
-    if replica.program.kind != "job":  # A service or a worker must keep running.
-        return True
-    return is_awaited and replica.status != 0
