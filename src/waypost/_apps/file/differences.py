@@ -32,22 +32,18 @@ def as_json(wanted: Apply, result: ConfigurationResult) -> list[dict[str, object
     old_entries = result.stored.entries()
     new_entries = wanted.entries()
 
-    descriptions = list[dict[str, object]]()
-    for change in result.changes:
-        if change.action == "keep":
-            continue
-
-        descriptions.append(
-            {
-                "action": change.action,
-                "kind": change.kind,
-                "name": change.name,
-                "old": _values(old_entries.get(change.key)),
-                "new": _values(new_entries.get(change.key)),
-                "other_source": change.owner.name if change.owner else None,
-            }
-        )
-    return descriptions
+    return [
+        {
+            "action": change.action,
+            "kind": change.kind,
+            "name": change.name,
+            "old": _values(old_entries.get(change.key)),
+            "new": _values(new_entries.get(change.key)),
+            "other_source": change.owner.name if change.owner else None,
+        }
+        for change in result.changes
+        if change.action != "keep"
+    ]
 
 
 def as_lines(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> Iterator[str]:
@@ -59,19 +55,16 @@ def as_lines(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> It
         if change.action == "keep" and change.owner is None:
             continue
 
-        yield _heading(change, wanted.namespace)
+        heading = f"{_SIGNS[change.action]} [{key_text(change.key)}]"
+        note = _note(change, wanted.namespace)
+        yield f"{heading}  # {note}" if note else heading
+
         if change.action in ("add", "change", "remove"):
             old = old_entries.get(change.key)
             new = new_entries.get(change.key)
             yield from _changed_lines(change, old, new)
 
     yield _summary(wanted, result, is_done=is_done)
-
-
-def _heading(change: EntryChange, namespace: str) -> str:
-    heading = f"{_SIGNS[change.action]} [{key_text(change.key)}]"
-    note = _note(change, namespace)
-    return f"{heading}  # {note}" if note else heading
 
 
 def _note(change: EntryChange, namespace: str) -> str:
@@ -124,12 +117,11 @@ def _changed_lines(change: EntryChange, old: Entry | None, new: Entry | None) ->
 def _summary(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> str:
     counts = Counter[str](change.action for change in result.changes)
 
-    parts = list[str]()
-    for action, (planned, done) in _VERBS.items():
-        if counts[action]:
-            verb = done if is_done else planned
-            parts.append(f"{counts[action]} {verb}")
-
+    parts = [
+        f"{counts[action]} {done if is_done else planned}"
+        for action, (planned, done) in _VERBS.items()
+        if counts[action]
+    ]
     changes = ", ".join(parts) or "No changes"
     unchanged = "1 entry is" if counts["keep"] == 1 else f"{counts['keep']} entries are"
     scope = f" in the namespace {wanted.namespace}" if wanted.namespace else ""

@@ -104,12 +104,8 @@ def _plan_of(table: RolloutTable, environment: Environment) -> RolloutPlan:
 
 def _webhook_variables(table: RolloutTable) -> dict[str, str]:
     """Return the name of the variable for each webhook whose URL is in the environment."""
-    variables = dict[str, str]()
-    for field in WEBHOOKS:
-        variable = getattr(table, f"{field}_env")
-        if variable is not UNSET:
-            variables[field] = variable
-    return variables
+    variables = {field: getattr(table, f"{field}_env") for field in WEBHOOKS}
+    return {field: name for field, name in variables.items() if name is not UNSET}
 
 
 def _calls_of(table: CallsTable) -> CallSettings:
@@ -142,8 +138,7 @@ def _rule_of(name: str, table: TrustTable) -> TrustRule:
 def _duration_ms(table: msgspec.Struct, key: str, field_prefix: str = "") -> int:
     """Parse the duration under a key of a table, or raise ``Invalid``."""
     try:
-        duration_s = parse_duration(getattr(table, key))
-        return round(duration_s * 1000)
+        return round(parse_duration(getattr(table, key)) * 1000)
     except ValueError as error:
         raise Invalid(str(error), field=field_prefix + key) from None
 
@@ -152,7 +147,12 @@ def table_of(entry: Entry) -> Table:
     """Convert an entry to its table, which has no secret URLs."""
     match entry:
         case DeclaredService():
-            return _service_table(entry)
+            return ServiceTable(
+                min_instances=entry.min_instances,
+                mtls=entry.mtls or UNSET,
+                rollout=_rollout_table(entry.without_secrets),
+                calls=UNSET if entry.calls is None else _calls_table(entry.calls),
+            )
         case DeclaredWorker():
             return DeclaredWorkerTable(**asdict(entry))
         case DeclaredJob():
@@ -161,15 +161,6 @@ def table_of(entry: Entry) -> Table:
             return IdentityTable(**asdict(entry))
         case TrustRule():
             return _trust_table(entry)
-
-
-def _service_table(service: DeclaredService) -> ServiceTable:
-    return ServiceTable(
-        min_instances=service.min_instances,
-        mtls=service.mtls or UNSET,
-        rollout=_rollout_table(service.without_secrets),
-        calls=UNSET if service.calls is None else calls_table(service.calls),
-    )
 
 
 def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
@@ -188,7 +179,7 @@ def _rollout_table(service: DeclaredService) -> RolloutTable | UnsetType:
     return RolloutTable(automatic=service.automatic or UNSET, **values)
 
 
-def calls_table(calls: CallSettings) -> CallsTable:
+def _calls_table(calls: CallSettings) -> CallsTable:
     values = values_of(calls)
     for key in CALL_DURATIONS:
         duration_ms = values.pop(f"{key}_ms", None)
@@ -219,19 +210,13 @@ def _trust_table(rule: TrustRule) -> TrustTable:
 
 
 def entry_text(key: EntryKey, entry: Entry) -> str:
-    values = values_of(table_of(entry))
-    heading = f"[{key_text(key)}]"
-    return "\n".join([heading, *_lines_of(values)])
+    return "\n".join([f"[{key_text(key)}]", *_lines_of(values_of(table_of(entry)))])
 
 
 def calls_text(calls: CallSettings) -> str:
     """Format call settings on one line, as a file spells them."""
-    values = dict[str, Any]()
-    if calls.mtls:
-        values["mtls"] = "enforced"
-
-    table = calls_table(replace(calls, mtls=None))
-    values |= values_of(table)
+    values: dict[str, Any] = {"mtls": "enforced"} if calls.mtls else {}
+    values |= values_of(_calls_table(replace(calls, mtls=None)))
     return ", ".join(_lines_of(values)) or "defaults"
 
 

@@ -87,9 +87,7 @@ class EnvFile(Mapping[str, str]):
 def read_env_file(file: Path, environment: Environment) -> EnvFile:
     """Return the variables in a ``.env`` file, if there is one.
 
-    Args:
-        file: The path of the file.
-        environment: The variables that the values may use. They win over the file's own.
+    The values may use the variables of ``environment``, which win over the file's own.
 
     Raises:
         Invalid: The file cannot be read, a line is no assignment, or the values grow too large.
@@ -177,16 +175,14 @@ class _Evaluator:
     def assign(self, assignment: Assignment) -> None:
         self._assignment = assignment
         self._position = 0
+        if assignment.quote == "'":
+            self.values[assignment.name] = assignment.text.replace("\\'", "'")
+            return
+
         try:
-            self.values[assignment.name] = self._value()
+            self.values[assignment.name] = self._word(depth=0, is_used=True)
         except _NoValueError as error:
             self.values[assignment.name] = error.fault
-
-    def _value(self) -> str:
-        text = self._assignment.text
-        if self._assignment.quote == "'":
-            return text.replace("\\'", "'")
-        return self._word(depth=0, is_used=True)
 
     def _word(self, depth: int, *, is_used: bool) -> str:
         """Read to the end of the value or, inside ``${NAME:-``, to the closing brace.

@@ -5,8 +5,6 @@ every namespace has a counterpart: no namespace becomes ``staging``, and ``shop`
 ``shop-staging``. All names and grants move to the counterparts, so none refers to production.
 """
 
-from typing import Final
-
 from msgspec.structs import replace
 
 from waypost._apps.file.files import Configuration, Written
@@ -18,10 +16,6 @@ from waypost._base.protocol.native.declarations import NAMED_KINDS, DeclaredServ
 from waypost.errors import Invalid
 from waypost.model import namespace_of, validate_namespace
 from waypost.model._names import dotted_name
-
-_SERVICE_GRANTS: Final = "register", "resolve", "calls", "operate"
-# With these grants, a program of production reaches beyond any namespace.
-_GLOBAL_GRANTS: Final = "viewer", "agent", "nomad"
 
 
 def in_environment(production: Configuration, environment: str) -> Configuration:
@@ -159,7 +153,7 @@ def _moved_grants(written: Written, environment: str) -> Grants:
     grants = written.entry
     assert isinstance(grants, Grants)
 
-    for key in _GLOBAL_GRANTS:
+    for key in "viewer", "agent", "nomad":  # These grants reach beyond any namespace.
         if getattr(grants, key):
             raise _shared_grant(written.place, f"The grant {key}", environment)
     for pattern in grants.keys + grants.keys_read:
@@ -167,7 +161,7 @@ def _moved_grants(written: Written, environment: str) -> Grants:
             raise _shared_grant(written.place, repr(pattern), environment)
 
     moved = dict[str, tuple[str, ...]]()
-    for key in _SERVICE_GRANTS:
+    for key in "register", "resolve", "calls", "operate":
         patterns: tuple[str, ...] = getattr(grants, key)
         moved[key] = tuple(_moved_name(name, environment, written.place) for name in patterns)
     return replace(grants, namespace=_counterpart(grants.namespace, environment), **moved)

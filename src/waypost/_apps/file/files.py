@@ -77,16 +77,12 @@ class Configuration(NamedTuple):
 def read_configuration(
     path: Path, namespace: str, environment: Environment, stage: Stage = "production"
 ) -> Configuration:
-    """Return the source and the canonical entries at a path.
+    """Return the canonical entries of a file or a directory, or raise ``Invalid``.
 
     Args:
-        path: A file, or a directory with files.
         namespace: The namespace of the names that have none, unless the files name one.
         environment: The variables, of which only the secret URLs of webhooks are used.
         stage: The programs that are only for another stage are excluded.
-
-    Raises:
-        Invalid: A file is invalid.
     """
     return configuration_of(read_documents(path), namespace, environment, stage)
 
@@ -148,15 +144,7 @@ def configuration_of(
     # The default source is the full path. If unrelated files shared a source, applying one of them
     # could prune the entries of the other.
     source = source or str(parsed.path.resolve())
-    return Configuration(
-        source=source,
-        entries=entries,
-        empty_files=empty_files,
-        programs=programs,
-        excluded=excluded,
-        namespace=namespace,
-        release=release,
-    )
+    return Configuration(source, entries, empty_files, programs, excluded, namespace, release)
 
 
 def namespace_in(parsed: Documents) -> str:
@@ -194,9 +182,7 @@ def with_file(error: Denied | Invalid | Rejected, written: dict[EntryKey, Writte
 def without_options_of_apply(error: Rejected, command: str) -> Rejected:
     """Reword a node's refusal for a command that applies a file, but lacks the options of apply.
 
-    Args:
-        error: The refusal.
-        command: The ``waypost apply`` command for the same file.
+    ``command`` is the ``waypost apply`` command for the same file.
     """
     take_over = f"'{command} --take-over'"
     message = error.message.replace(", or pass --anyway.", ".")
@@ -401,8 +387,7 @@ def _remove_other_stage(
     """Remove and return the programs that are only for another stage. Remove their entries too."""
     excluded = dict[str, FileProgram]()
     for name, program in list(programs.items()):
-        runs_in_stage = program.table.only in (UNSET, stage)
-        if not runs_in_stage:
+        if program.table.only not in (UNSET, stage):
             excluded[name] = programs.pop(name)
             section = cast("EntryKind", f"{program.kind}s")
             entries.pop((section, name), None)

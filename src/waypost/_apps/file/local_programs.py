@@ -56,9 +56,6 @@ class _Scope:
     1. ``from_env_file``: The variables that the table needs from the ``.env`` file.
     2. ``environment``: The variables of the program's process.
     3. ``added``: The variables that Waypost derives from the table, such as PWD.
-
-    Attributes:
-        values: The variables of all layers together.
     """
 
     def __init__(
@@ -148,23 +145,13 @@ def _find_outside_addresses(scope: _Scope) -> dict[str, OutsideAddress]:
 
 def replaceable_variables(program: FileProgram) -> list[str]:
     """Return the variables that could replace an upstream's default with an outside address."""
-    names = set[str]()
-    for text in program.table.upstreams.values():
-        names.update(_replaceable_in(str(text)))
-    return sorted(names)
+    texts = map(str, program.table.upstreams.values())
+    return sorted({name for text in texts for name in _replaceable_in(text)})
 
 
 def _replaceable_in(text: str) -> list[str]:
     """Return the variables in a text whose default names a service."""
     return [name for name, default in variables.references_in(text) if names_a_service(default)]
-
-
-def _expand_addresses(scope: _Scope) -> dict[str, str]:
-    """Return the address of each upstream, with its variables replaced."""
-    return {
-        key: scope.expand(f"upstreams.{key}", str(text))
-        for key, text in scope.program.table.upstreams.items()
-    }
 
 
 def _upstream_arguments(
@@ -178,24 +165,14 @@ def _upstream_arguments(
     Raises:
         Invalid: An address is invalid.
     """
-    _refuse_outside_fixed_ports(program, addresses, outside)
-    proxied = _select_proxied(program, addresses, outside)
-    _validate_addresses(program, proxied)
-
-    arguments = list[str]()
-    for key, address in proxied.items():
-        is_fixed_port = key.isdecimal()
-        arguments.append(f"{address}:{key}" if is_fixed_port else key)
-    return arguments
-
-
-def _refuse_outside_fixed_ports(
-    program: FileProgram, addresses: Mapping[str, str], outside: Container[str]
-) -> None:
     for key in addresses:
         if key.isdecimal() and key in outside:
             message = "A fixed port leads only to a service. Pass the address in a variable."
             raise program.invalid(f"upstreams.{key}", message)
+
+    proxied = _select_proxied(program, addresses, outside)
+    _validate_addresses(program, proxied)
+    return [f"{address}:{key}" if key.isdecimal() else key for key, address in proxied.items()]
 
 
 def _select_proxied(
@@ -278,10 +255,8 @@ def on_this_machine(
 ) -> LocalProgram:
     """Fill in the variables of a program, and check the values that depend on them.
 
-    Args:
-        program: The program as it is written.
-        environment: The variables of its process, which take precedence over ``.env``.
-        flags: The options of the command line, which take precedence over the table.
+    The ``environment`` of its process takes precedence over ``.env``, and the ``flags`` of the
+    command line over the table.
 
     Raises:
         Invalid: A variable is not set, or a value is invalid.
@@ -299,7 +274,10 @@ def on_this_machine(
     upstream_scope = scope_in_directory.adding_env_entries()
 
     outside = _find_outside_addresses(upstream_scope)
-    addresses = _expand_addresses(upstream_scope)
+    addresses = {
+        key: upstream_scope.expand(f"upstreams.{key}", str(text))
+        for key, text in program.table.upstreams.items()
+    }
     if program.namespace != program.environment:  # The file itself names a namespace.
         proxied = {key: address for key, address in addresses.items() if key not in outside}
         program.require_reachable_upstreams(program.namespace, proxied)

@@ -307,19 +307,6 @@ GROUPS: Final = {
 OPTIONS: Final = {option.key: option for group in GROUPS.values() for option in group}
 OPTIONS[_TIMEOUT.key] = _TIMEOUT
 
-# The options that `InstanceSettings` takes with the same name and value.
-_INSTANCE_KEYS: Final = (
-    "port",
-    "host",
-    "id",
-    "zone",
-    "weight",
-    "ttl",
-    "ready_port",
-    "drain",
-    "linger",
-)
-
 # The option's key for the `field` of an `Invalid` error, where the two differ.
 _KEYS_OF_FIELDS: Final = {
     "tags": "tag",
@@ -391,7 +378,6 @@ def validate_options(
 
     Args:
         values: The options whose values are known.
-        has_name: Whether the program has a name.
         flags: The options that come from the command line. An error names those as flags.
         unknown: The options that may be set, but whose values depend on a variable.
 
@@ -405,7 +391,9 @@ def validate_options(
     for key in values:
         needed = OPTIONS[key].needs
         if needed and needed not in available:
-            raise _missing_option(key, needed, is_flag=key in flags)
+            name = flag_of(key) if key in flags else key
+            other = flag_of(needed) if key in flags else _IN_FILES.get(needed, needed)
+            raise Invalid(f"{name} requires {other}. Add it, or remove {name}.", field=key)
 
     try:
         _validate_values(values, has_name=has_name)
@@ -417,12 +405,6 @@ def validate_options(
         raise Invalid(prefix + error.message, field=key) from None
 
 
-def _missing_option(key: str, needed: str, *, is_flag: bool) -> Invalid:
-    name = flag_of(key) if is_flag else key
-    other = flag_of(needed) if is_flag else _IN_FILES.get(needed, needed)
-    return Invalid(f"{name} requires {other}. Add it, or remove {name}.", field=key)
-
-
 def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("ttl") == 0 and "mtls" in values:
         message = "A permanent instance would outlive mutual TLS. Use a ttl above 0."
@@ -431,9 +413,8 @@ def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("timeout") == 0:
         raise Invalid("No run could succeed. For no limit, remove the key.", field="timeout")
 
-    distinct_pairs = set(value_of(values, "meta"))  # Repeating the same KEY=VALUE is allowed.
-    distinct_keys = {key for key, _ in distinct_pairs}
-    if len(distinct_keys) < len(distinct_pairs):
+    pairs = value_of(values, "meta")
+    if len(dict(pairs)) < len(set(pairs)):  # Repeating the same KEY=VALUE is allowed.
         raise Invalid("A key has two values. Name each key once.", field="meta")
 
     load_from = values.get("load_from", "/")
@@ -457,7 +438,8 @@ def _validate_check_headers(values: OptionValues) -> None:
 
 def instance_options(values: OptionValues) -> dict[str, Any]:
     """Return the ``options`` of an ``InstanceSettings``. The version is not included."""
-    options = {key: values[key] for key in _INSTANCE_KEYS if key in values}
+    same_keys = "port", "host", "id", "zone", "weight", "ttl", "ready_port", "drain", "linger"
+    options = {key: values[key] for key in same_keys if key in values}
     if "tag" in values:
         options["tags"] = values["tag"]
     if "meta" in values:

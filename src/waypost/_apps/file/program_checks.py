@@ -32,11 +32,8 @@ def checked_program(
 ) -> LocalProgram:
     """Fill in a program's variables, and check that its replicas can start.
 
-    Args:
-        written: The program as it is written.
-        environment: The variables of its processes.
-        port_claims: Maps each fixed port to the file and the key that claim it. The function adds
-            this program's ports, so pass the same dict for all programs.
+    ``port_claims`` maps each fixed port to the file and the key that claim it. The function adds
+    this program's ports, so pass the same dict for all programs.
 
     Raises:
         Invalid: The program cannot start.
@@ -124,10 +121,7 @@ def fixed_ports(program: LocalProgram, *, is_local: bool = False) -> Iterator[tu
 
     ``is_local`` leaves out ``mtls_port``. Only other machines need that port to be fixed.
     """
-    keys = ["port", "ready_port"]
-    if not is_local:
-        keys.append("mtls_port")
-
+    keys = ("port", "ready_port") if is_local else ("port", "ready_port", "mtls_port")
     for key in keys:
         if port := program.options.get(key):
             yield key, port

@@ -269,10 +269,7 @@ def check_constant_options(program: FileProgram) -> None:
 
 def variables_in(value: object) -> set[str]:
     """Return the variables that any value of a table uses."""
-    names = set[str]()
-    for text in _texts_in(value):
-        names |= variables.names_in(text)
-    return names
+    return {name for text in _texts_in(value) for name in variables.names_in(text)}
 
 
 def _texts_in(value: Any) -> Iterator[str]:
@@ -397,8 +394,7 @@ def _split(command: str) -> tuple[str, ...]:
             )
 
         # A variable is quoted, so that a space in its default does not split the word.
-        is_variable = bool(part["name"])
-        return shlex.quote(part[0]) if is_variable else part[0]
+        return shlex.quote(part[0]) if part["name"] else part[0]
 
     try:
         return tuple(shlex.split(_COMMAND_PART.sub(protect, command)))

@@ -62,13 +62,6 @@ _METRICS: Final = re.compile(
 GUESS_S: Final = 0.3
 
 _NO_PORT: Final = "it has not opened a TCP port."
-_NO_PORT_FIX: Final = (
-    "Unless it is still starting, pass --port. If it serves nothing, omit its name, or "
-    "make it a worker in its file."
-)
-_ONLY_METRICS: Final = (
-    "it serves only Prometheus metrics. Unless it is still starting, choose a port with --port."
-)
 
 PortSource = Literal["--port", "port", "$PORT"]  # The flag, key or variable that chose the port.
 _PORT_FIXES: Final[dict[PortSource, str]] = {
@@ -209,13 +202,9 @@ class AddressFinder:
     def __init__(
         self, server: ObservedServer, began_s: float, has_address: Callable[[], bool]
     ) -> None:
-        """Prepare the attempts for a server that began to start at the time ``began_s``.
-
-        ``has_address`` returns True while the caller knows the program's address.
-        """
         self._server = server
-        self._began_s = began_s
-        self._has_address = has_address
+        self._began_s = began_s  # When the server began to start.
+        self._has_address = has_address  # Whether the caller knows the program's address.
         # Whether a TCP socket served the chosen port at its first test. None before that test.
         self._was_open_at_first: bool | None = None
         self.metrics_ports = MetricsPorts()
@@ -257,7 +246,10 @@ class AddressFinder:
             if len(ports) > 1:
                 return f"it has the ports {ports_text(ports)}. Choose one with --port."
             if addresses and not candidates and not stated:
-                return _ONLY_METRICS
+                return (
+                    "it serves only Prometheus metrics. Unless it is still starting, choose a port "
+                    "with --port."
+                )
         else:  # The program is still opening its sockets.
             candidates = set[Listening]()
 
@@ -266,8 +258,12 @@ class AddressFinder:
             if await accepts(best):
                 return Found(best)
 
-        # A stated address without a port is a Unix socket.
-        return UNIX_ONLY if stated else f"{_NO_PORT} {_NO_PORT_FIX}"
+        if stated:  # A stated address without a port is a Unix socket.
+            return UNIX_ONLY
+        return (
+            f"{_NO_PORT} Unless it is still starting, pass --port. If it serves nothing, omit its "
+            "name, or make it a worker in its file."
+        )
 
     async def _without_metrics(self, addresses: set[Listening]) -> set[Listening]:
         ports = {address.port for address in addresses}

@@ -67,21 +67,11 @@ GoesOn = Callable[[], Awaitable[bool]]
 
 Stop = Callable[[int], None]  # Asks the program to stop, given the signal that requested the stop.
 
+Start = Callable[[GoesOn], Awaitable[Program]]  # Starts a program, or attaches to it.
 
-class Start(Protocol):
-    """A function that starts a program or attaches to it."""
-
-    def __call__(self, goes_on: GoesOn, /) -> Awaitable[Program]:
-        """Return the program's handle, which calls ``goes_on`` to recognize a daemon."""
-        ...
-
-
-class Guard(Protocol):
-    """A function that begins to watch a running program, and may stop it later."""
-
-    def __call__(self, program: Program, stop_program: Stop, /) -> Stop:
-        """Return the handler for the stop signals that the wrapper receives."""
-        ...
+# Begins to watch a running program, which it may stop later. Returns the handler for the stop
+# signals that the wrapper receives.
+Guard = Callable[[Program, Stop], Stop]
 
 
 def unguarded(_: Program, stop: Stop) -> Stop:
@@ -225,14 +215,10 @@ class _SupervisedProgram:
 async def follow_program(
     supervisor: socket.socket, descendants_s: float | None, goes_on: GoesOn
 ) -> Program:
-    """Return the program that a supervisor is starting.
+    """Return the program that the ``supervisor`` from ``fork_supervisor`` is starting.
 
-    Args:
-        supervisor: The socket returned by ``fork_supervisor``.
-        descendants_s: How long a stop waits for child processes, or None for no limit.
-        goes_on: A callback that is invoked if the program exits with status 0 but leaves child
-            processes running. It should return True if those processes are still serving requests,
-            which is the case when a program daemonizes.
+    ``descendants_s`` is how long a stop waits for child processes, or None for no limit.
+    ``goes_on`` is called if the program exits with status 0, but leaves child processes running.
 
     Raises:
         OSError: The program cannot be run.
@@ -265,11 +251,9 @@ async def follow_unregistered(
     """Run a program that is not registered as an instance, and forward all signals to it.
 
     Args:
-        start: Returns the running program.
         stop_signal: The signal that the program gets in place of SIGTERM and SIGINT, or 0 to
             forward those unchanged.
         on_stop: Is called before each request to stop is sent to the program.
-        guard: Watches the program, and may stop it.
         is_job: Whether the program ends when its command exits. Any other program may live on in a
             daemon that listens on a port.
 
@@ -296,8 +280,7 @@ async def follow_unregistered(
         return error
 
     stop_signals = {*signals.STOP, stop_signal or signal.SIGTERM}
-    on_stop_signal = guard(program, stop)
-    signals.on_signals(stop_signals, on_stop_signal)
+    signals.on_signals(stop_signals, guard(program, stop))
     program.pass_signals_on(but=stop_signals)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
 
@@ -340,11 +323,7 @@ def status_text(status: int) -> str:
 
 
 def _ignore_supervisor() -> None:
-    """Remove the SIGCHLD handler.
-
-    Otherwise, Python prints a warning if a child process exits while the event loop is shutting
-    down.
-    """
+    """Remove the SIGCHLD handler, or Python warns if a child exits while the loop shuts down."""
     asyncio.get_running_loop().remove_signal_handler(signal.SIGCHLD)
 
 

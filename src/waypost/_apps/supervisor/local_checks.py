@@ -34,12 +34,7 @@ _MARGIN_MS: Final = 1_000
 
 
 class LocalChecks:
-    """Replaces the checks whose targets are relative to the instance, such as "/health".
-
-    Attributes:
-        for_nodes: The checks to register.
-        probes: The probe for each secret path.
-    """
+    """Replaces the checks whose targets are relative to the instance, such as "/health"."""
 
     def __init__(
         self, checks: Sequence[Check], program: Instance, is_stopping: Callable[[], bool]
@@ -48,8 +43,8 @@ class LocalChecks:
         self._is_stopping = is_stopping
         self._prober = Probes(PlainDialer())
         self._statuses = dict[str, str]()
-        self.for_nodes = list[Check]()
-        self.probes = dict[bytes, Probe]()
+        self.for_nodes = list[Check]()  # The checks to register.
+        self.probes = dict[bytes, Probe]()  # By secret path.
 
         for check, local in zip(checks, complete_checks(checks, program), strict=True):
             if _has_own_host(check):

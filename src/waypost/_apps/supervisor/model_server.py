@@ -60,8 +60,7 @@ class ModelServer:
     """Uses a model server's metrics during its start, while it serves, and during its stop."""
 
     def __init__(self, url: str) -> None:
-        """Store the URL of the metrics, which may be a path at the server's address."""
-        self._url = url
+        self._url = url  # Of the metrics. It may be only a path at the server's address.
         self._address = Listening("", 0)
         self.reporting: asyncio.Task[None] | None = None
         self._last_count: float | None = None  # The latest number of requests that could be read.
@@ -127,7 +126,11 @@ class ModelServer:
 
     async def _scrape(self, client: httpx2.AsyncClient, is_starting: bool = False) -> _Reading:
         """Read the metrics, and print any problem. During the start, print only a status 503."""
-        url = self._full_url()
+        url = self._url
+        if url.startswith("/"):
+            address = self._address
+            url = f"http://{join_host_port(address.host or 'localhost', address.port)}{url}"
+
         try:
             response = await client.get(url)
         except (httpx2.HTTPError, httpx2.InvalidURL) as error:
@@ -142,14 +145,6 @@ class ModelServer:
         elif status == 503 or not is_starting:
             self._warn_once(_response_problem(url, status, is_starting))
         return _Reading(count, status)
-
-    def _full_url(self) -> str:
-        """Return the URL of the metrics, with the server's address in front of a mere path."""
-        if not self._url.startswith("/"):
-            return self._url
-
-        address = self._address
-        return f"http://{join_host_port(address.host or 'localhost', address.port)}{self._url}"
 
     def _warn_once(self, problem: str) -> None:
         if problem != self._problem:

@@ -63,8 +63,7 @@ class ProxyPort:
     """Opens the socket to which callers connect."""
 
     def __init__(self, port: int | None) -> None:
-        """Take the value of ``--mtls-port``. None means the same number as the program's port."""
-        self._port = port
+        self._port = port  # From --mtls-port. None means the same number as the program's port.
 
     def bind(self, host: str, program_port: int) -> socket.socket:
         """Return the proxy's listening socket, or raise ``Invalid`` if that is impossible."""
@@ -114,13 +113,7 @@ async def route_to(program: Listening, local: str, towards_registry: str) -> Loc
     hosts += await _other_hosts(program, loopback)
     own_hosts = (towards_registry, *own_addresses())
     other_sources = [host for host in own_hosts if not is_loopback(host)]
-    return await _route_from_any(local, other_sources, hosts, port, loopback)
 
-
-async def _route_from_any(
-    local: str, other_sources: list[str], hosts: list[str], port: int, loopback: str
-) -> LocalRoute | None:
-    """Return a route from ``local`` or another source. Raise ``Invalid`` if only loopback works."""
     loopback_route = await find_route([_ANY_SOURCE], hosts, port)
     route = await find_route([local, *other_sources], hosts, port)
     if route is not None:

@@ -44,7 +44,7 @@ from waypost._base.protocol.native.programs import REPLICAS_MAX, ProgramList
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.write_sender import WriteSender
-from waypost._client.settings.options import TIMEOUT_S, ConnectOptions, connect_options
+from waypost._client.settings.options import TIMEOUT_S, connect_options
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
@@ -217,10 +217,9 @@ class Recorder:
             self._warn(error)
             return
 
-        if options.needs_registration:
-            self._connect(options)
+        if not options.needs_registration:
+            return
 
-    def _connect(self, options: ConnectOptions) -> None:
         self._namespace = options.namespace
         self._opened_s = asyncio.get_running_loop().time()
 

@@ -383,10 +383,9 @@ class StandingGuard:
     def __init__(
         self, path: Path, server: str, stop_s: float, lost_paths: LostPaths = tuple
     ) -> None:
-        """Store the settings. The program is killed if it takes more than ``stop_s`` to stop."""
         self._path = path
         self._server = server
-        self._stop_s = stop_s
+        self._stop_s = stop_s  # The program is killed if it takes longer to stop.
         self._lost_paths = lost_paths
         # The reasons to stop the program, of which the first one counts.
         self._reasons = asyncio.Queue[_StopOrder | _Original]()
@@ -473,10 +472,5 @@ def _remembered[Reason: (_StopOrder, _Original)](
 ) -> Reason | None:
     """Return the reason in the cache file if it is about this confirmation, or else None."""
     file = _cache_file(kind)
-    if file is None:
-        return None
-
-    reason = _read(file, kind)
-    if reason is None or reason.confirmation != own:
-        return None
-    return reason
+    reason = _read(file, kind) if file else None
+    return reason if reason is not None and reason.confirmation == own else None

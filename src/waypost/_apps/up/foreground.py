@@ -45,13 +45,7 @@ class _Group(NamedTuple):
 
 
 class Foreground:
-    """The command after ``--``, and its process once ``start`` has been called.
-
-    Attributes:
-        withheld: The names of the programs' variables that the command does not get, because their
-            definitions conflict or refer to a variable that is not set.
-        standby: A process that was forked in advance. Without one, ``start`` needs an interpreter.
-    """
+    """The command after ``--``, and its process once ``start`` has been called."""
 
     def __init__(self, command: Sequence[str], programs: Collection[FileProgram]) -> None:
         """Raise ``Invalid`` if the command cannot be found."""
@@ -63,11 +57,12 @@ class Foreground:
         self.command = command
         self._file = next(iter(programs)).file
 
-        all_groups = _distinct_groups(programs)
-        unambiguous = _without_conflicts(all_groups)
-        self._groups = _without_unusable(unambiguous, command, self._file)
+        # Identical definitions count as one.
+        all_groups = list(dict.fromkeys(group for each in programs for group in _groups_of(each)))
+        self._groups = _without_unusable(_without_conflicts(all_groups), command, self._file)
+        # The programs' variables that the command does not get.
         self.withheld = sorted(_names_in(all_groups) - _names_in(self._groups))
-        self.standby: Standby | None = None
+        self.standby: Standby | None = None  # Without one, `start` needs a new interpreter.
 
     def start(self, login: str, workspace: Workspace) -> None:
         """Write the job's file, and start ``waypost run`` with ``login`` as its ``$WAYPOST``."""
@@ -117,14 +112,6 @@ class Foreground:
         self._process.kill()
 
 
-def _distinct_groups(programs: Collection[FileProgram]) -> list[_Group]:
-    """Return the variables of all programs. Identical definitions appear only once."""
-    groups = list[_Group]()
-    for program in programs:
-        groups += _groups_of(program)
-    return list(dict.fromkeys(groups))
-
-
 def _groups_of(program: FileProgram) -> list[_Group]:
     """Return the variables under a program's ``upstreams`` and ``env``.
 
@@ -146,9 +133,7 @@ def _groups_of(program: FileProgram) -> list[_Group]:
         elif not is_fixed_port:
             groups.append(_Group("upstreams", (variable,)))
 
-    for name, text in program.table.env.items():
-        variable = (name, str(text))
-        groups.append(_Group("env", (variable,)))
+    groups += [_Group("env", ((name, str(text)),)) for name, text in program.table.env.items()]
     return groups
 
 
@@ -158,10 +143,7 @@ def _names_in(groups: list[_Group]) -> set[str]:
 
 def _without_conflicts(groups: list[_Group]) -> list[_Group]:
     """Drop each group that has a variable which another group defines too."""
-    definitions = Counter[str]()
-    for group in groups:
-        definitions.update(group.names)
-
+    definitions = Counter(name for group in groups for name in group.names)
     ambiguous = {name for name, count in definitions.items() if count > 1}
     return [group for group in groups if ambiguous.isdisjoint(group.names)]
 

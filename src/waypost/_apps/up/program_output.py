@@ -50,16 +50,13 @@ def plain_line(text: str) -> str:
 
 
 class ProgramOutput:
-    """A pipe or a pseudoterminal, with a thread that reads it.
-
-    Attributes:
-        descriptor: The end for the program. Close it once the program has its own copy.
-    """
+    """A pipe or a pseudoterminal, with a thread that reads it."""
 
     def __init__(self, on_line: Callable[[str], None], indent: int) -> None:
         """``indent`` is the number of columns that ``on_line`` puts in front of each line."""
         self._on_line = on_line
         self._indent = indent
+        # `descriptor` is the end for the program. Close it once the program has its own copy.
         self._read_end, self.descriptor = _open_terminal() or os.pipe()
         self.is_terminal = sys.platform != "win32" and os.isatty(self.descriptor)
         self._lock = threading.Lock()

@@ -23,14 +23,7 @@ _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
 
 
 class Replica:
-    """One process of a program, which runs once ``start`` has been called.
-
-    Attributes:
-        address: The program's address, once it is ready.
-        obstacle: The reason why the replica is not ready, if one is known.
-        standby: A process that was forked in advance. Without one, ``start`` needs an interpreter.
-        status: The exit code or the negated signal, once ``poll`` has seen the process end.
-    """
+    """One process of a program, which runs once ``start`` has been called."""
 
     def __init__(
         self, service: str, program: LocalProgram, number: int, workspace: Workspace
@@ -41,16 +34,17 @@ class Replica:
         name = service.replace("/", ".")
         self.name = name if program.replicas == 1 else f"{name}-{number}"
         self.instance_id: str = program.options.get("id", self.name)
-        self.address = ""
-        self.obstacle = ""
+        self.address = ""  # The program's address, once it is ready.
+        self.obstacle = ""  # The reason why the replica is not ready, if one is known.
         self.is_ready = self.is_stopping = False
         self._started_s = self._stopped_s = 0.0
+        # The exit code or the negated signal, once `poll` has seen the process end.
         self.status: int | None = None
         self.last_lines = deque[str](maxlen=SEARCHED_LINES)
         self._process: subprocess.Popen[bytes] | Standby | None = None
         self._output: ProgramOutput | None = None
         self._input: int | None = None
-        self.standby: Standby | None = None
+        self.standby: Standby | None = None  # Without one, `start` needs a new interpreter.
 
     @property
     def is_running(self) -> bool:
