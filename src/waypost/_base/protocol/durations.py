@@ -31,14 +31,7 @@ _NS_MAX: Final = 2**63 - 1  # The longest duration that Go can represent, about 
 
 
 def parse_duration(text: str) -> float:
-    """Parse a duration such as "500ms", "30d" or a plain number of seconds.
-
-    Returns:
-        The duration in seconds, capped at about 292 years.
-
-    Raises:
-        ValueError: The text is not a duration.
-    """
+    """Return the seconds in a duration, at most about 292 years, or raise ``ValueError``."""
     ns = _sum_terms(text, "s" if re.fullmatch(_NUMBER, text) else "")
     if ns is None:
         raise ValueError(
@@ -49,10 +42,7 @@ def parse_duration(text: str) -> float:
 
 
 def parse_go_duration(text: str) -> int:
-    """Parse a duration with the same rules as Go's ``time.ParseDuration``.
-
-    Returns:
-        The duration in nanoseconds.
+    """Return the nanoseconds in a duration, by the rules of Go's ``time.ParseDuration``.
 
     Raises:
         ValueError: The text is not a valid Go duration. The message matches Go's error message,

@@ -24,17 +24,8 @@ lazy from urllib.parse import unquote_plus
 import msgspec
 
 from waypost.errors import Invalid
-from waypost.model import (
-    Health,
-    InstanceId,
-    InstanceKey,
-    Revision,
-    ServiceName,
-    validate_service,
-)
-from waypost.model._limits import (
-    OUTPUT_BYTES_MAX,
-)
+from waypost.model import Health, InstanceId, InstanceKey, Revision, ServiceName, validate_service
+from waypost.model._limits import OUTPUT_BYTES_MAX
 
 # The check kinds that any client may register.
 OpenKind = Literal["ttl", "http", "tcp", "grpc", "manual", "alias"]

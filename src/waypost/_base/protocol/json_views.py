@@ -77,7 +77,6 @@ class InstanceView(msgspec.Struct, frozen=True, gc=False):
 
 
 def instance_view(record: Record, role: Role | msgspec.UnsetType = msgspec.UNSET) -> InstanceView:
-    """Convert a record to its JSON representation."""
     instance = record.instance
     silence = record.silence
     return InstanceView(

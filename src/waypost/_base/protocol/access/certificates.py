@@ -86,10 +86,7 @@ _SIGNS_HANDSHAKES: Final = x509.KeyUsage(
 
 
 def derive(secret: bytes, label: bytes, length: int) -> bytes:
-    """Derive bytes from a secret with HKDF (RFC 5869).
-
-    Different labels produce independent results.
-    """
+    """Derive bytes from a secret with HKDF (RFC 5869). Different labels give independent ones."""
     return HKDF(hashes.SHA256(), length, salt=None, info=label).derive(secret)
 
 
@@ -281,7 +278,6 @@ def fingerprint(key: SigningKey) -> str:
 
 
 def key_hash(key: ec.EllipticCurvePublicKey) -> bytes:
-    """Return the SHA-256 hash of a public key."""
     return hashlib.sha256(_encoded(key)).digest()
 
 

@@ -57,18 +57,16 @@ def select_claims(payload: dict[str, Any], names: Iterable[str]) -> Claims:
 
 
 def _find_claim(payload: dict[str, Any], name: str) -> object:
+    keys = [name]
+    if name.startswith("/"):
+        keys = [key.replace("~1", "/").replace("~0", "~") for key in name[1:].split("/")]
+
     value: object = payload
-    for key in _keys_of(name):
+    for key in keys:
         if not isinstance(value, dict):
             return None
         value = cast("dict[str, object]", value).get(key)
     return value
-
-
-def _keys_of(name: str) -> list[str]:
-    if not name.startswith("/"):
-        return [name]
-    return [key.replace("~1", "/").replace("~0", "~") for key in name[1:].split("/")]
 
 
 def _text_of(value: object) -> str:

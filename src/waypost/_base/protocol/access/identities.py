@@ -333,8 +333,7 @@ def find_list(grants: Grants) -> tuple[str, str] | None:
 def refuse_lists(grants: Grants) -> None:
     """Raise ``Invalid`` if new grants have several names in place of one."""
     if found := find_list(grants):
-        field, text = found
-        raise list_error(field, text)
+        raise list_error(*found)
 
 
 def list_error(field: str, text: str) -> Invalid:

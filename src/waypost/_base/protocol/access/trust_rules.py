@@ -226,11 +226,11 @@ def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
 
 def _have_disjoint_claim(rule: TrustRule, other: TrustRule) -> bool:
     """Return True if both rules require one claim, with globs that no text matches together."""
-    for claim, glob in rule.globs:
-        for other_claim, other_glob in other.globs:
-            if claim == other_claim and are_disjoint(glob, other_glob):
-                return True
-    return False
+    return any(
+        claim == other_claim and are_disjoint(glob, other_glob)
+        for claim, glob in rule.globs
+        for other_claim, other_glob in other.globs
+    )
 
 
 def _name_pattern(rule: TrustRule) -> str:
@@ -269,10 +269,9 @@ def is_safe_url(url: str) -> bool:
         parts = urlsplit(url)
     except ValueError:
         return False
-    host = parts.hostname or ""
-    if not host:
+    if not parts.hostname:
         return False
-    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host))
+    return parts.scheme == "https" or (parts.scheme == "http" and is_loopback(parts.hostname))
 
 
 def validate_trust_rule(rule: TrustRule) -> None:

@@ -780,11 +780,9 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     def entries(self) -> dict[EntryKey, Entry]:
         """Return the entries of all kinds."""
         kinds: tuple[EntryKind, ...] = get_args(EntryKind)
-        entries: dict[EntryKey, Entry] = {}
-        for kind in kinds:
-            for name, entry in getattr(self, kind).items():
-                entries[kind, name] = entry
-        return entries
+        return {
+            (kind, name): entry for kind in kinds for name, entry in getattr(self, kind).items()
+        }
 
     def with_entries(self, entries: dict[EntryKey, Entry]) -> Apply:
         """Return the command with other entries."""
@@ -912,8 +910,8 @@ _COSTLY_COMMANDS: Final = frozenset((RegisterChecked, Apply, PutCheck, Override)
 # whole service.
 _SEARCH_COST: Final = 256
 
-_batch_decoder = msgspec.msgpack.Decoder(LogBatch)
-_part_decoder = msgspec.msgpack.Decoder(list[Command])
+decode_batch: Final = msgspec.msgpack.Decoder(LogBatch).decode
+decode_part: Final = msgspec.msgpack.Decoder(list[Command]).decode
 _encoder = msgspec.msgpack.Encoder()
 
 
@@ -924,17 +922,13 @@ def encode_batch(
     wall_ms: int = 0,
     protocols: Sequence[str] = (),
 ) -> bytes:
-    """Build the payload of a log entry.
-
-    Each item in ``parts`` is the encoded command list of one write.
-    """
+    """Build the payload of a log entry from ``parts``, the encoded commands of each write."""
     optional_fields: list[object] = [origins, wall_ms, protocols]
     while optional_fields and not optional_fields[-1]:  # Trailing defaults need no encoding.
         optional_fields.pop()
 
     # The parts are already encoded, so this function assembles the ``LogBatch`` itself.
-    required_field_count = 2  # These are ``stamp_ms`` and ``parts``.
-    batch_head = _array_head(required_field_count + len(optional_fields))
+    batch_head = _array_head(2 + len(optional_fields))  # With `stamp_ms` and `parts`.
     stamp = _encoder.encode(stamp_ms)
     parts_head = _array_head(len(parts))
     return b"".join((batch_head, stamp, parts_head, *parts, *map(_encoder.encode, optional_fields)))
@@ -943,10 +937,6 @@ def encode_batch(
 def encode_part(commands: list[Command]) -> bytes:
     """Encode the commands of one write in the same format that clients use."""
     return _encoder.encode(commands)
-
-
-def decode_part(part: bytes) -> list[Command]:
-    return _part_decoder.decode(part)
 
 
 def cost_of(command: Command) -> int:
@@ -960,10 +950,6 @@ def cost_of(command: Command) -> int:
     if type(command) is Apply:
         return 1 + command.count
     return 2  # A ``PutCheck`` counts as a command with one check.
-
-
-def decode_batch(payload: bytes | memoryview) -> LogBatch:
-    return _batch_decoder.decode(payload)
 
 
 def _array_head(count: int) -> bytes:

@@ -108,11 +108,7 @@ class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def key_text(parts: tuple[str, ...]) -> str:
     """Format a dotted key of TOML, such as ``services."staging/orders"``."""
-    return ".".join(_bare_or_quoted(part) for part in parts)
-
-
-def _bare_or_quoted(key: str) -> str:
-    return key if re.fullmatch(r"[\w-]+", key, re.ASCII) else quoted(key)
+    return ".".join(key if re.fullmatch(r"[\w-]+", key, re.ASCII) else quoted(key) for key in parts)
 
 
 def quoted(text: str) -> str:

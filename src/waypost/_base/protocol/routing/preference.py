@@ -47,13 +47,8 @@ def tiers_of(rule: RoutingRule | None, versions: Iterable[str]) -> list[list[str
 def shares_among(rule: RoutingRule, instances: Mapping[str, int]) -> dict[str, float]:
     """Return each version's fraction of the calls under a split, or while a canary runs.
 
-    Args:
-        rule: The service's rule.
-        instances: The number of resolvable instances of each version that has any.
-
-    Returns:
-        The fractions by version. If the result is empty, the versions in the best tier get calls in
-        proportion to their number of instances.
+    ``instances`` has the number of resolvable instances of each version that has any. If the result
+    is empty, the versions in the best tier get calls in proportion to those numbers.
     """
     canary = rule.canary
     if canary is None:

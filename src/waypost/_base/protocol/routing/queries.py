@@ -21,7 +21,7 @@ def select(
         offers = Offers(rule, chosen)
         chosen = [record for record in chosen if has_health(candidate_of(record), query, offers)]
 
-    chosen.sort(key=_id)
+    chosen.sort(key=lambda record: record.instance.id)
     return chosen
 
 
@@ -49,7 +49,3 @@ def _matches(record: Record, query: Query, tags: frozenset[str]) -> bool:
         and (not tags or tags.issubset(instance.tags))
         and all(instance.meta.get(key) == value for key, value in query.meta.items())
     )
-
-
-def _id(record: Record) -> str:
-    return record.instance.id
