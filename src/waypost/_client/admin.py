@@ -151,11 +151,14 @@ async def read_members(server: str) -> tuple[str, ...]:
 
 async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterator[bytes]:
     """Download a snapshot file from the first reachable node, and yield it in chunks."""
-    async with _connected(server) as connection:
+    connection = await _reach(server)
+    try:
         what: str = consistency
         while chunk := wire.decode_bytes(await connection.request(wire.BACKUP, wire.encode(what))):
             yield chunk
             what = ""  # This requests the next chunk.
+    finally:
+        connection.abort("request completed")
 
 
 async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
@@ -163,10 +166,13 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
 
     ``kind`` is the type of the request to send. An empty chunk marks the end of the log.
     """
-    async with _connected(server) as connection:
+    connection = await _reach(server)
+    try:
         while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
             yield chunk
             ago_ms = -1  # This requests the next chunk.
+    finally:
+        connection.abort("request completed")
 
 
 async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:

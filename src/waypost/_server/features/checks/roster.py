@@ -17,7 +17,8 @@ from waypost.model import InstanceKey, ServiceName
 _Subject = InstanceKey | NodeName  # An instance or a node that has checks.
 
 
-@dataclass(slots=True, eq=False)  # Each probe writes its fields, which is slower in a Struct.
+# Each probe writes its fields, which is slower in a Struct. A repr could show credentials.
+@dataclass(slots=True, eq=False, repr=False)
 class RosterEntry:
     """A health check and its scheduling state on this node."""
 
