@@ -299,10 +299,10 @@ def rotate(name: str, old: float, anyway: bool, server: str, **token_options: An
     you pass '--old 0s'. That option also invalidates the tokens of other identities that NAME has
     obtained with its --deploy grant.
     """
-    token = _Token.from_options(**token_options)
-    if token.file is None:
+    if token_options["file"] is None:
         make_private(sys.stdout)
 
+    token = _Token.from_options(**token_options)
     request = AccessRequest(
         "rotate", name, sha256=sha256_of(token.text), ms=round(old * 1000), anyway=anyway
     )
