@@ -217,7 +217,8 @@ def _print_changes(wanted: Apply, result: ConfigurationResult, *, is_done: bool)
         return
 
     for line in differences.as_lines(wanted, result, is_done=is_done):
-        click.secho(visible(line), fg=_COLORS.get(line[0]))
+        sign = line[0]
+        click.secho(visible(line), fg=_COLORS.get(sign))
 
 
 async def _wait_for_enforcement(server: str, services: Sequence[str]) -> bool:
@@ -234,35 +235,55 @@ async def _export(server: str, namespace: str | None) -> int:
     request = ConfigurationRequest("export", Apply(source="", namespace=namespace))
     result = await request_configuration(server, request)
 
-    sources = {change.owner.name for change in result.changes if change.owner}
-    only_source = sources.pop() if len(sources) == 1 else None
-    changes = sorted(result.changes, key=_export_position)
-    entries = result.stored.entries()
-
     if is_json_chosen():
-        document: dict[str, Any] = {} if only_source is None else {"source": only_source}
-        for change in changes:
-            section = document.setdefault(change.kind, {})
-            section[_written_name(change, namespace)] = values_of(table_of(entries[change.key]))
-        output.print_json(document)
+        _export_json(result, namespace)
     else:
-        if only_source is not None:
-            _print_toml(line_text(("source",), only_source))
-        for change in changes:
-            # A file can name only one source. If there are several, name each entry's in a comment.
-            if only_source is None and change.owner is not None:
-                echo(f"# Source: {change.owner.name}")
-            name = _written_name(change, namespace)
-            _print_toml(entry_text((change.kind, name), entries[change.key]))
+        _export_toml(result, namespace)
 
     for warning in result.warnings:
         warn(warning)
     return exits.OK
 
 
+def _export_json(result: ConfigurationResult, namespace: str) -> None:
+    document = dict[str, Any]()
+    source = _only_source(result)
+    if source is not None:
+        document["source"] = source
+
+    entries = result.stored.entries()
+    for change in sorted(result.changes, key=_export_position):
+        section = document.setdefault(change.kind, {})
+        name = _written_name(change, namespace)
+        section[name] = values_of(table_of(entries[change.key]))
+
+    output.print_json(document)
+
+
+def _export_toml(result: ConfigurationResult, namespace: str) -> None:
+    source = _only_source(result)
+    if source is not None:
+        _print_toml(line_text(("source",), source))
+
+    entries = result.stored.entries()
+    for change in sorted(result.changes, key=_export_position):
+        # A file can name only one source. If there are several, name each entry's in a comment.
+        if source is None and change.owner is not None:
+            echo(f"# Source: {change.owner.name}")
+
+        name = _written_name(change, namespace)
+        _print_toml(entry_text((change.kind, name), entries[change.key]))
+
+
 def _print_toml(text: str) -> None:
     # TOML is UTF-8, whatever the encoding of the terminal is.
     click.echo(f"{text}\n".encode())
+
+
+def _only_source(result: ConfigurationResult) -> str | None:
+    """Return the source of the exported entries, if they have exactly one."""
+    sources = {change.owner.name for change in result.changes if change.owner}
+    return sources.pop() if len(sources) == 1 else None
 
 
 def _export_position(change: EntryChange) -> tuple[int, str]:

@@ -120,7 +120,9 @@ def _differing_revisions(
     logs: dict[str, dict[int, bytes]], first: int, last: int
 ) -> dict[str, list[int]]:
     """Return, for each node, the revisions at which its digest is not that of a majority."""
-    revisions = {revision for log in logs.values() for revision in log if first <= revision <= last}
+    revisions = set[int]()
+    for log in logs.values():
+        revisions.update(revision for revision in log if first <= revision <= last)
 
     differing: dict[str, list[int]] = {name: [] for name in logs}
     for revision in sorted(revisions):

@@ -49,6 +49,7 @@ from waypost.errors import Rejected
 lazy from waypost._server.engine.etcd.registry_setup import init_registry
 lazy from waypost._server.etcd_client.client import EtcdClient
 
+_IS_RESPONDING_NODE: Final = 0  # The `last_contact_ms` with which the responding node lists itself.
 _STYLES: Final = {
     "leader": "green",
     "member": "green",
@@ -450,10 +451,13 @@ def _row(member: MemberView, last_index: int) -> list[Any]:
 
 
 def _last_contact_text(last_contact_ms: int) -> str:
-    if last_contact_ms == 0:  # The responding node lists itself.
+    """Format the time since the responding node heard from a member, or its special values."""
+    if last_contact_ms == _IS_RESPONDING_NODE:
         return "-"
     if last_contact_ms == UNREACHABLE:
         return "unreachable"
-    if last_contact_ms < 0:
+
+    has_never_been_heard = last_contact_ms < 0
+    if has_never_been_heard:
         return "never"
     return f"{last_contact_ms / 1000:.1f} s ago"

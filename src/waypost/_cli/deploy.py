@@ -22,6 +22,7 @@ from waypost._cli import exits, output
 from waypost._cli.machine_options import as_machine_option, chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
 
+_THIS_MACHINE: Final = ""  # For this target, `requests.connect` starts a local process, not ssh.
 _COLORS: Final = {
     "accepted": "green",
     "done": "green",
@@ -253,7 +254,7 @@ def _ship_and_deploy(
 
 
 def _connect(stack: ExitStack, options: DeployOptions) -> list[Receiver]:
-    targets = options.ssh_targets or [""]  # The empty target is a local process, without ssh.
+    targets = options.ssh_targets or [_THIS_MACHINE]
     return [stack.enter_context(requests.connect(target)) for target in targets]
 
 

@@ -115,6 +115,13 @@ async def describe(registry: waypost.Registry, name: str) -> None:
         output.print_json(_as_json(description))
 
 
+async def _records_of(registry: waypost.Registry, name: str) -> list[Record]:
+    try:
+        return list((await registry.resolve(name, health="any")).records)
+    except UnknownService, NoInstance:
+        return []
+
+
 async def _collect(registry: waypost.Registry, name: str) -> _Description:
     core = core_of(registry)
     details = await details_of(registry, name)
@@ -130,11 +137,8 @@ async def _collect(registry: waypost.Registry, name: str) -> _Description:
 
     traffic = await core.inspect(Inspect("traffic", name))
     page = await core.inspect(Inspect("history", name, limit=_CHANGES_MAX))
-    changes = newest_first(msgspec.json.decode(page, type=PastChanges))[:_CHANGES_MAX]
 
-    records = list[Record]()
-    with suppress(UnknownService, NoInstance):
-        records = list((await registry.resolve(name, health="any")).records)
+    records = await _records_of(registry, name)
     overrides = (await registry.overrides(name)).overrides
 
     return _Description(
@@ -145,8 +149,14 @@ async def _collect(registry: waypost.Registry, name: str) -> _Description:
         split=splits[0] if splits else None,
         rollout=rollout,
         traffic=msgspec.json.decode(traffic, type=ServiceTraffic),
-        changes=changes[::-1],
+        changes=_latest_changes(page),
     )
+
+
+def _latest_changes(page: bytes) -> list[PastEvent]:
+    """Return the latest changes on a page of the history, oldest first."""
+    changes = newest_first(msgspec.json.decode(page, type=PastChanges))
+    return list(reversed(changes[:_CHANGES_MAX]))
 
 
 def _as_json(shown: _Description) -> dict[str, object]:
@@ -332,6 +342,13 @@ def _version_text(shown: VersionShare, traffic: ServiceTraffic) -> str:
     return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
 
+def _called_without_share(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
+    """Return the names of the versions that got calls although their share is 0%."""
+    called = {row.version for row in traffic.versions if row.current and row.current.requests}
+    without_share = [row.version for row in versions if not row.share]
+    return [version or "(none)" for version in without_share if version in called]
+
+
 def _traffic_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
     """Describe the traffic: its summary, sources, statuses and oddities."""
     now = traffic.current
@@ -351,9 +368,7 @@ def _traffic_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) ->
         # The providers may know a cause that the consumers do not, such as "exception".
         lines.append(f"as the providers see it: {_figures_text(traffic.providers)}")
 
-    called = {row.version for row in traffic.versions if row.current and row.current.requests}
-    without_share = [row.version for row in versions if not row.share]
-    if names := [version or "(none)" for version in without_share if version in called]:
+    if names := _called_without_share(traffic, versions):
         lines.append(
             f"These versions have no share, but got calls recently: {', '.join(names)}. If this "
             "lasts over a minute, a caller has an old list of instances. Check the gateways' logs."
@@ -363,7 +378,12 @@ def _traffic_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) ->
 
 def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
     """Format named figures. Those with the most errors come first, because a list may be cut."""
-    ranked = sorted(rows, key=lambda row: (-row[1].errors, -row[1].rate))
+
+    def rank(row: tuple[str, TrafficFigures]) -> tuple[float, float]:
+        _, figures = row
+        return -figures.errors, -figures.rate
+
+    ranked = sorted(rows, key=rank)
     return [f"{name or '(none)'}: {_figures_text(figures)}" for name, figures in ranked]
 
 

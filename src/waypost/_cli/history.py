@@ -165,7 +165,8 @@ def _event_text(event: InstanceEvent) -> Text:
 def _split_cells(change: PastSplit) -> tuple[Text, str]:
     """Return the event and the reason for a change to a split."""
     split = change.split
-    if change.why:  # It is empty if an operator has set the shares.
+    is_by_rollout = bool(change.why)  # The field is empty if an operator has set the shares.
+    if is_by_rollout:
         event = "rollout"
         reasons = [change.why]
     else:

@@ -60,29 +60,28 @@ async def services(registry: waypost.Registry, site: str) -> None:
     Any other service that is down, because it has crashed or clients call it, is listed too.
     """
     listed = await registry.services(site)
-    healths: list[ServiceHealth] = []
-    traffic: dict[str, TrafficSummary] = {}
-    if not site:
-        states = await core_of(registry).inspect(Inspect("states"))
-        healths = in_namespace(registry, msgspec.json.decode(states, type=list[ServiceHealth]))
-        figures = await core_of(registry).inspect(Inspect("traffic"))
-        traffic = msgspec.json.decode(figures, type=TrafficList).services
-
+    healths = [] if site else await _states(registry)
     health_by_service = {health.service: health for health in healths}
     summaries = _with_empty_services(in_namespace(registry, listed.services), healths)
-    entries = [
-        (summary, health_by_service.get(summary.service), traffic.get(summary.service))
-        for summary in summaries
-    ]
 
+    traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
-    views = [_service_view(*entry) for entry in entries]
+
+    views = [
+        _service_view(summary, health_by_service.get(summary.service), traffic.get(summary.service))
+        for summary in summaries
+    ]
+    rows = (
+        _service_row(summary, health_by_service.get(summary.service), traffic.get(summary.service))
+        for summary in summaries
+    )
+
     notes = namespace_notes(registry)
     output.print_list(
         {"revision": listed.revision, "age_ms": age_ms, "source": listed.source, "services": views},
         ("SERVICE", "STATE", "USABLE", "REQ/S", "ERRORS", "P50", "P99"),
-        (_service_row(*entry) for entry in entries),
+        rows,
         *_traffic_notes(summaries, traffic, site),
         note,
         *notes,
@@ -143,6 +142,16 @@ def _service_row(
         _usable_text(summary, health),
         *_traffic_cells(traffic),
     ]
+
+
+async def _states(registry: waypost.Registry) -> list[ServiceHealth]:
+    body = await core_of(registry).inspect(Inspect("states"))
+    return in_namespace(registry, msgspec.json.decode(body, type=list[ServiceHealth]))
+
+
+async def _traffic(registry: waypost.Registry) -> dict[str, TrafficSummary]:
+    body = await core_of(registry).inspect(Inspect("traffic"))
+    return msgspec.json.decode(body, type=TrafficList).services
 
 
 def _usable_text(summary: ServiceSummary, health: ServiceHealth | None) -> str:

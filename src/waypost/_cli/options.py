@@ -101,7 +101,9 @@ def distinct_keys(
     _context: click.Context, _option: click.Parameter, pairs: tuple[tuple[str, str], ...]
 ) -> tuple[tuple[str, str], ...]:
     """Refuse a key that has two different values. Repeating the same pair is allowed."""
-    if len(dict(pairs)) < len(set(pairs)):
+    key_count = len(dict(pairs))
+    distinct_pair_count = len(set(pairs))
+    if key_count < distinct_pair_count:
         raise click.BadParameter("A key has two values. Name each key once.")
     return pairs
 

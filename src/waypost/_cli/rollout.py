@@ -392,7 +392,8 @@ def _steps_text(current: RolloutStatus, color: str) -> Text:
 
 def _time_text(left_ms: int) -> str:
     whole_seconds = math.ceil(left_ms / 1000)
-    return format_duration(whole_seconds * 10**9)
+    left_ns = whole_seconds * 10**9
+    return format_duration(left_ns)
 
 
 def _cells(figures: VersionFigures) -> list[str]:

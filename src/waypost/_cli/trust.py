@@ -171,7 +171,8 @@ async def _add(server: str, rule: TrustRule, *, replaces: bool, anyway: bool) ->
     text = connection_string_for("jwt:FILE", server, state, namespace)
 
     if output.is_for_people():
-        if state.ended != Ended():
+        has_ended_anything = state.ended != Ended()
+        if has_ended_anything:
             echo(f"The change ended {_ended_text(state.ended)}.")
         if not state.keys_failure:
             echo("The node has loaded the issuer's keys.")

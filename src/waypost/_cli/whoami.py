@@ -1,6 +1,6 @@
 """The ``waypost whoami`` command, which shows how the registry and the client see this process."""
 
-from typing import Any
+from typing import Any, Final
 
 import click
 import msgspec
@@ -14,6 +14,8 @@ from waypost._cli import output
 from waypost._cli.client_commands import NAMESPACE_SOURCES, client_command, shown_server
 from waypost._client.registry import core_of
 from waypost.errors import Unavailable
+
+_NEVER_EXPIRES: Final = -1  # For `expiry_text`. In `Whoami`, that value is 0.
 
 
 @click.command()
@@ -98,7 +100,7 @@ def _rows(facts: dict[str, Any], caller: Whoami | None) -> list[tuple[str, str]]
             permissions = f"not checked, because the authentication mode is {caller.mode}"
         rows.append(("permissions", permissions))
         if facts["login"] in ("token", "jwt"):
-            left_ms = caller.token_left_ms or -1  # "Never" is 0 in `Whoami`, and -1 for the text.
+            left_ms = caller.token_left_ms or _NEVER_EXPIRES
             rows.append(("token expires", output.expiry_text(left_ms)))
 
     return [*rows, ("namespace", _namespace_text(facts["namespace"], facts["namespace_source"]))]

@@ -117,11 +117,12 @@ def _changed_lines(change: EntryChange, old: Entry | None, new: Entry | None) ->
 def _summary(wanted: Apply, result: ConfigurationResult, *, is_done: bool) -> str:
     counts = Counter[str](change.action for change in result.changes)
 
-    parts = [
-        f"{counts[action]} {done if is_done else planned}"
-        for action, (planned, done) in _VERBS.items()
-        if counts[action]
-    ]
+    parts = list[str]()
+    for action, (planned, done) in _VERBS.items():
+        if counts[action]:
+            verb = done if is_done else planned
+            parts.append(f"{counts[action]} {verb}")
+
     changes = ", ".join(parts) or "No changes"
     unchanged = "1 entry is" if counts["keep"] == 1 else f"{counts['keep']} entries are"
     scope = f" in the namespace {wanted.namespace}" if wanted.namespace else ""

@@ -138,7 +138,8 @@ def _rule_of(name: str, table: TrustTable) -> TrustRule:
 def _duration_ms(table: msgspec.Struct, key: str, field_prefix: str = "") -> int:
     """Parse the duration under a key of a table, or raise ``Invalid``."""
     try:
-        return round(parse_duration(getattr(table, key)) * 1000)
+        duration_s = parse_duration(getattr(table, key))
+        return round(duration_s * 1000)
     except ValueError as error:
         raise Invalid(str(error), field=field_prefix + key) from None
 
@@ -210,13 +211,19 @@ def _trust_table(rule: TrustRule) -> TrustTable:
 
 
 def entry_text(key: EntryKey, entry: Entry) -> str:
-    return "\n".join([f"[{key_text(key)}]", *_lines_of(values_of(table_of(entry)))])
+    values = values_of(table_of(entry))
+    heading = f"[{key_text(key)}]"
+    return "\n".join([heading, *_lines_of(values)])
 
 
 def calls_text(calls: CallSettings) -> str:
     """Format call settings on one line, as a file spells them."""
-    values: dict[str, Any] = {"mtls": "enforced"} if calls.mtls else {}
-    values |= values_of(_calls_table(replace(calls, mtls=None)))
+    values = dict[str, Any]()
+    if calls.mtls:
+        values["mtls"] = "enforced"
+
+    table = _calls_table(replace(calls, mtls=None))
+    values |= values_of(table)
     return ", ".join(_lines_of(values)) or "defaults"
 
 

@@ -144,7 +144,15 @@ def configuration_of(
     # The default source is the full path. If unrelated files shared a source, applying one of them
     # could prune the entries of the other.
     source = source or str(parsed.path.resolve())
-    return Configuration(source, entries, empty_files, programs, excluded, namespace, release)
+    return Configuration(
+        source=source,
+        entries=entries,
+        empty_files=empty_files,
+        programs=programs,
+        excluded=excluded,
+        namespace=namespace,
+        release=release,
+    )
 
 
 def namespace_in(parsed: Documents) -> str:
@@ -387,7 +395,8 @@ def _remove_other_stage(
     """Remove and return the programs that are only for another stage. Remove their entries too."""
     excluded = dict[str, FileProgram]()
     for name, program in list(programs.items()):
-        if program.table.only not in (UNSET, stage):
+        runs_in_stage = program.table.only in (UNSET, stage)
+        if not runs_in_stage:
             excluded[name] = programs.pop(name)
             section = cast("EntryKind", f"{program.kind}s")
             entries.pop((section, name), None)

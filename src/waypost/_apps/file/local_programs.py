@@ -145,8 +145,10 @@ def _find_outside_addresses(scope: _Scope) -> dict[str, OutsideAddress]:
 
 def replaceable_variables(program: FileProgram) -> list[str]:
     """Return the variables that could replace an upstream's default with an outside address."""
-    texts = map(str, program.table.upstreams.values())
-    return sorted({name for text in texts for name in _replaceable_in(text)})
+    names = set[str]()
+    for text in program.table.upstreams.values():
+        names.update(_replaceable_in(str(text)))
+    return sorted(names)
 
 
 def _replaceable_in(text: str) -> list[str]:
@@ -165,14 +167,24 @@ def _upstream_arguments(
     Raises:
         Invalid: An address is invalid.
     """
+    _refuse_outside_fixed_ports(program, addresses, outside)
+    proxied = _select_proxied(program, addresses, outside)
+    _validate_addresses(program, proxied)
+
+    arguments = list[str]()
+    for key, address in proxied.items():
+        is_fixed_port = key.isdecimal()
+        arguments.append(f"{address}:{key}" if is_fixed_port else key)
+    return arguments
+
+
+def _refuse_outside_fixed_ports(
+    program: FileProgram, addresses: Mapping[str, str], outside: Container[str]
+) -> None:
     for key in addresses:
         if key.isdecimal() and key in outside:
             message = "A fixed port leads only to a service. Pass the address in a variable."
             raise program.invalid(f"upstreams.{key}", message)
-
-    proxied = _select_proxied(program, addresses, outside)
-    _validate_addresses(program, proxied)
-    return [f"{address}:{key}" if key.isdecimal() else key for key, address in proxied.items()]
 
 
 def _select_proxied(

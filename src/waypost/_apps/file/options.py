@@ -391,9 +391,7 @@ def validate_options(
     for key in values:
         needed = OPTIONS[key].needs
         if needed and needed not in available:
-            name = flag_of(key) if key in flags else key
-            other = flag_of(needed) if key in flags else _IN_FILES.get(needed, needed)
-            raise Invalid(f"{name} requires {other}. Add it, or remove {name}.", field=key)
+            raise _missing_option(key, needed, is_flag=key in flags)
 
     try:
         _validate_values(values, has_name=has_name)
@@ -405,6 +403,12 @@ def validate_options(
         raise Invalid(prefix + error.message, field=key) from None
 
 
+def _missing_option(key: str, needed: str, *, is_flag: bool) -> Invalid:
+    name = flag_of(key) if is_flag else key
+    other = flag_of(needed) if is_flag else _IN_FILES.get(needed, needed)
+    return Invalid(f"{name} requires {other}. Add it, or remove {name}.", field=key)
+
+
 def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("ttl") == 0 and "mtls" in values:
         message = "A permanent instance would outlive mutual TLS. Use a ttl above 0."
@@ -413,8 +417,9 @@ def _validate_values(values: OptionValues, *, has_name: bool) -> None:
     if values.get("timeout") == 0:
         raise Invalid("No run could succeed. For no limit, remove the key.", field="timeout")
 
-    pairs = value_of(values, "meta")
-    if len(dict(pairs)) < len(set(pairs)):  # Repeating the same KEY=VALUE is allowed.
+    distinct_pairs = set(value_of(values, "meta"))  # Repeating the same KEY=VALUE is allowed.
+    distinct_keys = {key for key, _ in distinct_pairs}
+    if len(distinct_keys) < len(distinct_pairs):
         raise Invalid("A key has two values. Name each key once.", field="meta")
 
     load_from = values.get("load_from", "/")

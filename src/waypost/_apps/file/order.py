@@ -42,11 +42,11 @@ def callees_of(program: FileProgram, environment: Environment) -> dict[str, str]
         if upstream not in replaced_upstreams:
             proxied_services.update(services)
 
-    return {
-        qualified(service, program.namespace): toml_key
-        for service, toml_key in program.dependencies.items()
-        if toml_key == "calls" or service in proxied_services
-    }
+    callees = dict[str, str]()
+    for service, toml_key in program.dependencies.items():
+        if toml_key == "calls" or service in proxied_services:
+            callees[qualified(service, program.namespace)] = toml_key
+    return callees
 
 
 def with_dependencies(

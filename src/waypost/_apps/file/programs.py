@@ -394,7 +394,8 @@ def _split(command: str) -> tuple[str, ...]:
             )
 
         # A variable is quoted, so that a space in its default does not split the word.
-        return shlex.quote(part[0]) if part["name"] else part[0]
+        is_variable = bool(part["name"])
+        return shlex.quote(part[0]) if is_variable else part[0]
 
     try:
         return tuple(shlex.split(_COMMAND_PART.sub(protect, command)))

@@ -95,10 +95,14 @@ def _describe_invalid_value(inner_key: tuple[str, ...], problem: str) -> str:
     if name == "only":
         return 'The value is invalid. Write "up" or "production".'
 
-    problem = re.sub(r"`(\w+)`", lambda quoted: _TYPE_NAMES.get(quoted[1], quoted[0]), problem)
+    problem = re.sub(r"`(\w+)`", _type_name, problem)
     if name in DURATIONS:
         return f'{problem}. Write a duration with its unit, such as "30s".'
     return f"{problem}. {_REFERENCE}"
+
+
+def _type_name(quoted_type: re.Match[str]) -> str:
+    return _TYPE_NAMES.get(quoted_type[1], quoted_type[0])
 
 
 def _fix_for_unknown_key(
@@ -114,6 +118,7 @@ def _fix_for_unknown_key(
         [workers.mail]          # command, ...
     """
     section, name = table_key[:2]
+    outer_table = key_text(table_key[:-1])
 
     if unknown == "source" or unknown in RELEASE_KEYS:
         return " Move it above the first table."
@@ -130,22 +135,28 @@ def _fix_for_unknown_key(
         return f" A {kind} serves nothing, so move the program to [{run_table}]."
 
     if section == "services":
-        headings = [
-            f"[{key_text(('services', name, inner_name))}]"
-            for inner_name, inner_type in INNER_TABLES.items()
-            if unknown in inner_type.__struct_fields__
-        ]
+        headings = _inner_tables_with(unknown, name)
         if headings:
             return f" Move it to {' or '.join(headings)}."
 
     is_inner_table = table_type in INNER_TABLES.values()
     if is_inner_table and unknown in ServiceTable.__struct_fields__:
-        return f" Move it to [{key_text(table_key[:-1])}]."
+        return f" Move it to [{outer_table}]."
 
     if section == "identities" and re.search("token|secret|password", unknown):
         return " A file never has secrets. Create the token with 'waypost rotate'."
 
     return did_you_mean(unknown, table_type.__struct_fields__) or f" {_REFERENCE}"
+
+
+def _inner_tables_with(key: str, service: str) -> list[str]:
+    """Return the headings of a service's inner tables that accept a key."""
+    headings = list[str]()
+    for name, table_type in INNER_TABLES.items():
+        if key in table_type.__struct_fields__:
+            table_key = key_text(("services", service, name))
+            headings.append(f"[{table_key}]")
+    return headings
 
 
 def key_of_error(error: Invalid, table: Table) -> tuple[str, ...]:

@@ -47,7 +47,8 @@ PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key
 
 _SERVICE_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if not option.is_only_for_jobs]
 _WORKER_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if "worker" in option.also_for]
-_JOB_OPTIONS: Final = _WORKER_OPTIONS + [each for each in PROGRAM_OPTIONS if each.is_only_for_jobs]
+_JOB_ONLY_OPTIONS: Final = [option for option in PROGRAM_OPTIONS if option.is_only_for_jobs]
+_JOB_OPTIONS: Final = _WORKER_OPTIONS + _JOB_ONLY_OPTIONS
 
 _RUN_DURATIONS: Final = [
     option.key for option in PROGRAM_OPTIONS if option.type is value_types.DURATION
@@ -382,9 +383,14 @@ def _program_table(
 
     ``extra`` has the further keys of a worker or a job, and is None for a service.
     """
-    fields: list[Any] = [_option_field(option, is_service=extra is None) for option in options]
+    is_service = extra is None
+
+    fields = list[tuple[str, Any, Any]]()
+    for option in options:
+        fields.append(_option_field(option, is_service=is_service))
     if extra is not None:
-        fields += [(each.name, each.type, each.default) for each in msgspec.structs.fields(extra)]
+        for field in msgspec.structs.fields(extra):
+            fields.append((field.name, field.type, field.default))
 
     table = msgspec.defstruct(
         name, fields, bases=(_ProgramTable,), namespace={"__doc__": doc}, frozen=True, kw_only=True

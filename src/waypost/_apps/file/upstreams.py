@@ -123,7 +123,8 @@ def _services_in_variable(value: str, previous: str, following: str) -> list[str
     A host and its port may be in two adjacent variables. ``previous`` and ``following`` are
     therefore the values before and after this one in the table, or "" at either end.
     """
-    if value.isdecimal():  # Only a port.
+    is_only_port = value.isdecimal()
+    if is_only_port:
         if not _is_service_host(previous):
             raise Invalid(
                 "The value has no host under .waypost. Write one, also as a default after :-, or "

@@ -280,7 +280,8 @@ async def follow_unregistered(
         return error
 
     stop_signals = {*signals.STOP, stop_signal or signal.SIGTERM}
-    signals.on_signals(stop_signals, guard(program, stop))
+    on_stop_signal = guard(program, stop)
+    signals.on_signals(stop_signals, on_stop_signal)
     program.pass_signals_on(but=stop_signals)
     notify_systemd("READY=1")  # systemd ignores the program's own message, which is from a child.
 

@@ -472,5 +472,10 @@ def _remembered[Reason: (_StopOrder, _Original)](
 ) -> Reason | None:
     """Return the reason in the cache file if it is about this confirmation, or else None."""
     file = _cache_file(kind)
-    reason = _read(file, kind) if file else None
-    return reason if reason is not None and reason.confirmation == own else None
+    if file is None:
+        return None
+
+    reason = _read(file, kind)
+    if reason is None or reason.confirmation != own:
+        return None
+    return reason

@@ -58,8 +58,9 @@ class Foreground:
         self._file = next(iter(programs)).file
 
         # Identical definitions count as one.
-        all_groups = list(dict.fromkeys(group for each in programs for group in _groups_of(each)))
-        self._groups = _without_unusable(_without_conflicts(all_groups), command, self._file)
+        all_groups = _distinct_groups(programs)
+        unambiguous = _without_conflicts(all_groups)
+        self._groups = _without_unusable(unambiguous, command, self._file)
         # The programs' variables that the command does not get.
         self.withheld = sorted(_names_in(all_groups) - _names_in(self._groups))
         self.standby: Standby | None = None  # Without one, `start` needs a new interpreter.
@@ -112,6 +113,14 @@ class Foreground:
         self._process.kill()
 
 
+def _distinct_groups(programs: Collection[FileProgram]) -> list[_Group]:
+    """Return the variables of all programs. Identical definitions appear only once."""
+    groups = list[_Group]()
+    for program in programs:
+        groups += _groups_of(program)
+    return list(dict.fromkeys(groups))
+
+
 def _groups_of(program: FileProgram) -> list[_Group]:
     """Return the variables under a program's ``upstreams`` and ``env``.
 
@@ -133,7 +142,9 @@ def _groups_of(program: FileProgram) -> list[_Group]:
         elif not is_fixed_port:
             groups.append(_Group("upstreams", (variable,)))
 
-    groups += [_Group("env", ((name, str(text)),)) for name, text in program.table.env.items()]
+    for name, text in program.table.env.items():
+        variable = (name, str(text))
+        groups.append(_Group("env", (variable,)))
     return groups
 
 

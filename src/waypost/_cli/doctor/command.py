@@ -157,9 +157,12 @@ def _report(findings: list[Finding]) -> int:
 def _default_registry(data_dir: Path | None) -> ConnectionString | None:
     """Return the connection string from $WAYPOST, or else from the local node's operator socket."""
     with contextlib.suppress(OSError):
-        connection_string = os.environ.get(ADDRESS_VARIABLE) or (
-            operator_connection_string(data_dir) if data_dir else find_operator_connection_string()
-        )
+        connection_string = os.environ.get(ADDRESS_VARIABLE)
+        if not connection_string and data_dir:
+            connection_string = operator_connection_string(data_dir)
+        elif not connection_string:
+            connection_string = find_operator_connection_string()
+
         if connection_string:
             return parse_connection_string(connection_string)
     return None

@@ -68,21 +68,14 @@ async def check_members(
         *(look(name, address, registry) for name, address in members.items())
     )
 
-    known = set(map(str, members.values()))
-    reported = (member for node in seen if node.cluster for member in node.cluster.members)
-    unasked = {
-        member.address: member.name
-        for member in reported
-        if member.address and member.address not in known
-    }
+    unasked = _other_members(seen, known=set(map(str, members.values())))
     seen += await asyncio.gather(
         *(look(name, parse_addresses(address)[0], registry) for address, name in unasked.items())
     )
 
-    security = (finding for node in seen for finding in node.security)
     findings = [
         *map(_judge_one, seen),
-        *dict.fromkeys(security),  # Several members may give the same finding.
+        *_security_findings(seen),
         *judge_together(seen),
         *_check_coverage(seen),
     ]
@@ -96,9 +89,30 @@ async def check_members(
     return findings
 
 
+def _other_members(seen: Sequence[Seen], known: set[str]) -> dict[str, str]:
+    """Return the names of the reported members by their addresses, except for ``known`` ones."""
+    names: dict[str, str] = {}
+    for node in seen:
+        if node.cluster is None:
+            continue
+        for member in node.cluster.members:
+            if member.address and member.address not in known:
+                names[member.address] = member.name
+    return names
+
+
+def _security_findings(seen: Sequence[Seen]) -> list[Finding]:
+    findings = [finding for node in seen for finding in node.security]
+    return list(dict.fromkeys(findings))  # Several members may give the same finding.
+
+
 def _check_coverage(seen: Sequence[Seen]) -> list[Finding]:
     """Report the members that were not queried because their addresses are unknown."""
-    members = {name for node in seen if node.status for name in node.status.members}
+    members = set[str]()
+    for node in seen:
+        if node.status:
+            members.update(node.status.members)
+
     if missed := sorted(members - {node.name for node in seen}):
         text = f"Did not check {', '.join(missed)}, because the member list is not available."
         return [Finding("members", "poor", text, "Pass the address of every member to --cluster.")]
@@ -134,7 +148,14 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     finally:
         connection.abort("The check is complete.")
 
-    return Seen(status.node, str(address), status, cluster, ms, security=tuple(security))
+    return Seen(
+        name=status.node,
+        address=str(address),
+        status=status,
+        cluster=cluster,
+        ms=ms,
+        security=tuple(security),
+    )
 
 
 async def _member_list(connection: NodeConnection) -> ClusterState | None:
@@ -155,7 +176,8 @@ async def _check_security(
 
     findings = [judge_clock(status.node, status.wall_ms / 1000 - time.time())]
     left_ms = connection.welcome.token_left_ms
-    if 0 < left_ms < WARN_OF_END_MS:
+    expires_soon = 0 < left_ms < WARN_OF_END_MS
+    if expires_soon:
         text = f"The token expires in {format_time_left(left_ms)}."
         findings.append(Finding("token", "poor", text, "Issue a new token with 'waypost rotate'."))
     elif registry is not None and registry.token:

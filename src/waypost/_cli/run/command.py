@@ -49,8 +49,10 @@ class _CommandWithProgram(GroupedCommand):
         command = tuple(args[end + 1 :])
         ctx.params["command"] = command
 
-        has_program = (command and command[0]) or ctx.params.get("file") is not None
-        if (rest or not has_program) and not ctx.resilient_parsing:
+        has_command = bool(command) and command[0] != ""
+        has_program = has_command or ctx.params.get("file") is not None
+        is_malformed = bool(rest) or not has_program
+        if is_malformed and not ctx.resilient_parsing:
             ctx.fail("Put the program after --, as in 'waypost run orders -- uvicorn orders:app'.")
         return rest
 
@@ -185,8 +187,13 @@ def _upstreams_to_open(program: LocalProgram) -> list[str]:
     proxy already listens on that port, and the command calls through that proxy.
     """
     fixed_ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
-    endings = tuple(f":{port}" for port in fixed_ports if is_offered_by_replica(port))
-    return [text for text in value_of(program.options, "upstream") if not text.endswith(endings)]
+    open_ports = [port for port in fixed_ports if is_offered_by_replica(port)]
+
+    def is_already_open(upstream: str) -> bool:
+        return any(upstream.endswith(f":{port}") for port in open_ports)
+
+    upstreams = value_of(program.options, "upstream")
+    return [upstream for upstream in upstreams if not is_already_open(upstream)]
 
 
 def _on_this_machine(written: FileProgram, flags: OptionValues) -> LocalProgram:

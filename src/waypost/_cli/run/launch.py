@@ -218,4 +218,5 @@ def _pair_hosts_with_ports(
         text = remaining.popleft()
         is_variable = ":" not in text  # Otherwise, it is SERVICE:PORT.
         is_followed_by_port = bool(remaining) and environment.get(remaining[0], "").isdecimal()
-        yield text, remaining.popleft() if is_variable and is_followed_by_port else None
+        port_variable = remaining.popleft() if is_variable and is_followed_by_port else None
+        yield text, port_variable

@@ -71,9 +71,10 @@ def must_be_secured(options: dict[str, Any], host: str, *, is_invited: bool) -> 
 
     identity = member_identity(data_dir)
     has_stored_secret = data_dir and secret_path(data_dir).exists()
-    if not (has_stored_secret or (identity and identity.fingerprint)):
-        has_registry = identity is not None
-        _require_way_to_secure(options, host, has_registry=has_registry, is_invited=is_invited)
+    if has_stored_secret or (identity and identity.fingerprint):
+        return True
+
+    _require_way_to_secure(options, host, has_registry=identity is not None, is_invited=is_invited)
     return True
 
 

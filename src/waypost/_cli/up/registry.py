@@ -85,8 +85,10 @@ class LocalRegistry:
         except (Denied, Invalid, Rejected) as error:
             raise with_file(error, configuration.entries) from None
 
-        programs = configuration.programs.values()
-        identities = [DEVELOPER, *(program.identity(namespace)[0] for program in programs)]
+        identities = [DEVELOPER]
+        for program in configuration.programs.values():
+            identity, _grants = program.identity(namespace)
+            identities.append(identity)
         await asyncio.gather(*(self._create_token(operator, identity) for identity in identities))
 
     async def _create_token(self, operator: str, identity: str) -> None:

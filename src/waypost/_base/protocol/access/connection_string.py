@@ -239,8 +239,11 @@ def without_token(text: str) -> str:
     after_credential = text.rpartition("@")[2]
     addresses = after_credential.partition("#")[0]
     # A user-supplied token may have been written in the place of an address.
-    words = r"[^\s,/='\"]+"
-    return redacted(re.sub(words, lambda word: "..." if is_random(word[0]) else word[0], addresses))
+    return redacted(re.sub(r"[^\s,/='\"]+", _hidden_if_random, addresses))
+
+
+def _hidden_if_random(word: re.Match[str]) -> str:
+    return "..." if is_random(word[0]) else word[0]
 
 
 def may_have_token(text: str) -> bool:

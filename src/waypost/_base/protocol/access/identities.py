@@ -333,7 +333,8 @@ def find_list(grants: Grants) -> tuple[str, str] | None:
 def refuse_lists(grants: Grants) -> None:
     """Raise ``Invalid`` if new grants have several names in place of one."""
     if found := find_list(grants):
-        raise list_error(*found)
+        field, text = found
+        raise list_error(field, text)
 
 
 def list_error(field: str, text: str) -> Invalid:

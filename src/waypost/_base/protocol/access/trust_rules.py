@@ -226,11 +226,11 @@ def can_take_logins(rule: TrustRule, other: TrustRule) -> bool:
 
 def _have_disjoint_claim(rule: TrustRule, other: TrustRule) -> bool:
     """Return True if both rules require one claim, with globs that no text matches together."""
-    return any(
-        claim == other_claim and are_disjoint(glob, other_glob)
-        for claim, glob in rule.globs
-        for other_claim, other_glob in other.globs
-    )
+    for claim, glob in rule.globs:
+        for other_claim, other_glob in other.globs:
+            if claim == other_claim and are_disjoint(glob, other_glob):
+                return True
+    return False
 
 
 def _name_pattern(rule: TrustRule) -> str:

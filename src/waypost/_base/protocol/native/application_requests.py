@@ -24,6 +24,8 @@ from waypost.model import validate_service
 # The largest number in a record. As Unix milliseconds, it is still a date with four digits.
 _NUMBER_MAX: Final = 10**14
 
+_QUOTED_CHARS: Final = 80  # The length of a text in an error, which fits one line.
+
 # Decodes the source whose record is read, or the command that writes a record.
 decode_application_request: Final = msgspec.msgpack.Decoder(str | PutApplication).decode
 
@@ -55,7 +57,8 @@ def _validate_values(value: object) -> None:
     """Raise ``Invalid`` if any nested text is unprintable, or any number is out of range."""
     if isinstance(value, str) and not value.isprintable():
         raise Invalid(
-            f"The name {shortened(value, 80)!r} has an unprintable character. Use another name.",
+            f"The name {shortened(value, _QUOTED_CHARS)!r} has an unprintable character. Use "
+            "another name.",
             field="record",
         )
     if isinstance(value, int) and not 0 <= value <= _NUMBER_MAX:

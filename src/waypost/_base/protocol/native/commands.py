@@ -780,9 +780,11 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     def entries(self) -> dict[EntryKey, Entry]:
         """Return the entries of all kinds."""
         kinds: tuple[EntryKind, ...] = get_args(EntryKind)
-        return {
-            (kind, name): entry for kind in kinds for name, entry in getattr(self, kind).items()
-        }
+        entries: dict[EntryKey, Entry] = {}
+        for kind in kinds:
+            for name, entry in getattr(self, kind).items():
+                entries[kind, name] = entry
+        return entries
 
     def with_entries(self, entries: dict[EntryKey, Entry]) -> Apply:
         """Return the command with other entries."""
@@ -928,7 +930,8 @@ def encode_batch(
         optional_fields.pop()
 
     # The parts are already encoded, so this function assembles the ``LogBatch`` itself.
-    batch_head = _array_head(2 + len(optional_fields))  # With `stamp_ms` and `parts`.
+    required_field_count = 2  # These are `stamp_ms` and `parts`.
+    batch_head = _array_head(required_field_count + len(optional_fields))
     stamp = _encoder.encode(stamp_ms)
     parts_head = _array_head(len(parts))
     return b"".join((batch_head, stamp, parts_head, *parts, *map(_encoder.encode, optional_fields)))

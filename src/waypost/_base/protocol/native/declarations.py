@@ -108,7 +108,11 @@ class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 def key_text(parts: tuple[str, ...]) -> str:
     """Format a dotted key of TOML, such as ``services."staging/orders"``."""
-    return ".".join(key if re.fullmatch(r"[\w-]+", key, re.ASCII) else quoted(key) for key in parts)
+    return ".".join(_bare_or_quoted(part) for part in parts)
+
+
+def _bare_or_quoted(key: str) -> str:
+    return key if re.fullmatch(r"[\w-]+", key, re.ASCII) else quoted(key)
 
 
 def quoted(text: str) -> str:

@@ -142,27 +142,27 @@ class Retractions:
 
         Call this once per report, because it also ages the retractions that remain.
         """
-        for key in list(attempts):
-            if key[-1] == RETRACTED:
-                series = key[:-1]
-                successes = attempts.pop(key)
-                if series in self._pending:
-                    successes += self._pending[series].successes
-                self._pending[series] = _Pending(successes, _WAIT_REPORTS)
-
+        self._collect(attempts)
         if self._pending:
             self._omit_successes(attempts)
-            self._pending = {
-                series: _Pending(successes, reports_left - 1)
-                for series, (successes, reports_left) in self._pending.items()
-                if successes and reports_left
-            }
+            self._age()
+
+    def _collect(self, attempts: dict[AttemptKey, int]) -> None:
+        """Move the counts with the marker ``RETRACTED`` from ``attempts`` to ``_pending``."""
+        for key in list(attempts):
+            series, bucket = _split_key(key)
+            if bucket != RETRACTED:
+                continue
+
+            successes = attempts.pop(key)
+            if series in self._pending:
+                successes += self._pending[series].successes
+            self._pending[series] = _Pending(successes, _WAIT_REPORTS)
 
     def _omit_successes(self, attempts: dict[AttemptKey, int]) -> None:
         """Subtract the retracted successes from ``attempts``, and keep any that are still owed."""
         for key in list(attempts):
-            series = key[:-1]
-            bucket = key[-1]
+            series, bucket = _split_key(key)
             if series not in self._pending or bucket in (FAILED, OVERDUE):
                 continue
 
@@ -171,6 +171,18 @@ class Retractions:
             self._pending[series] = _Pending(max(0, owed - count), reports_left)
             if count > owed:
                 attempts[key] = count - owed
+
+    def _age(self) -> None:
+        """Count one report for each retraction, and forget those that are done or too old."""
+        remaining: dict[_Series, _Pending] = {}
+        for series, (successes, reports_left) in self._pending.items():
+            if successes and reports_left:
+                remaining[series] = _Pending(successes, reports_left - 1)
+        self._pending = remaining
+
+
+def _split_key(key: AttemptKey) -> tuple[_Series, int]:
+    return key[:-1], key[-1]
 
 
 class PagePart(NamedTuple):

@@ -237,8 +237,7 @@ class Offers(dict[Candidate, Offer]):
     def __missing__(self, candidate: Candidate) -> Offer:
         """Compute and store an offer when it is first read."""
         role = self.role_of(candidate)
-        is_hidden = candidate.is_drained or (role == "spare" and not candidate.fails_check)
-        is_listed = not is_hidden and self._ranking.is_in_use(candidate.version)
+        is_listed = self._is_listed(candidate, role)
 
         fraction = 0.0
         # A candidate that was not added can have the role, although none of its version serves.
@@ -260,6 +259,12 @@ class Offers(dict[Candidate, Offer]):
         offer = Offer(role, is_listed, fraction, weight, must_state_weight, scaled_weight)
         self[candidate] = offer
         return offer
+
+    def _is_listed(self, candidate: Candidate, role: Role) -> bool:
+        is_hidden_spare = role == "spare" and not candidate.fails_check
+        if candidate.is_drained or is_hidden_spare:
+            return False
+        return self._ranking.is_in_use(candidate.version)
 
     def rounded(self, candidates: Iterable[Candidate]) -> Iterator[Offer]:
         """Yield the offer for each instance, with a whole number as its equivalent weight.
