@@ -28,6 +28,7 @@ from waypost.errors import (
     TimedOut,
     Unavailable,
     WaypostError,
+    repr_without,
 )
 from waypost.model import Revision
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
@@ -61,6 +62,8 @@ class WriteBatch[T](msgspec.Struct, eq=False):
     # stopped. The current attempt does not count, even if it still awaits its response.
     may_be_applied: bool = False
     sent_at: float = 0.0  # The event loop time at which the batch was first sent.
+
+    __repr__ = repr_without("body")  # A command can hold credentials.
 
 
 class WriteWindow[T]:

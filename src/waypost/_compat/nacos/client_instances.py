@@ -38,7 +38,7 @@ from waypost._server.registry.reads.watcher import ChangeBatch
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.registry.writes.replica import OutcomeReceiver
-from waypost.errors import UnknownSession, WaypostError
+from waypost.errors import UnknownSession, WaypostError, repr_without
 from waypost.model import GRACE_MS_DEFAULT, Attachment, InstanceId, Record, ServiceName, SessionId
 
 
@@ -137,6 +137,8 @@ class WriteQueue(msgspec.Struct, eq=False):
     offered_names: dict[int, NacosName] = {}  # The service of each, by the id of its call.
     offered_by: dict[int, Principal | None] = {}  # The principal of each, likewise.
     _all_completed: asyncio.Event | None = None
+
+    __repr__ = repr_without("waiting")  # The requests can hold secrets.
 
     async def run(self) -> None:
         """Run the queued writes until none remain. Each write handles its own errors."""

@@ -35,6 +35,7 @@ from waypost._consensus.core.messages import (
 )
 from waypost._consensus.core.repair import DiskRepair
 from waypost._consensus.core.settings import Settings
+from waypost.errors import repr_without
 
 
 class Campaign(msgspec.Struct, eq=False):
@@ -56,6 +57,8 @@ class Campaign(msgspec.Struct, eq=False):
 
     # The election that timed out before this pre-vote. Late promises can still win it.
     overdue: Campaign | None = None
+
+    __repr__ = repr_without("promises")  # Their log entries can hold secrets.
 
     def is_granted_by(self, promise: Promise) -> bool:
         return promise.ok and promise.ballot == self.ballot and promise.pre == self.is_pre

@@ -12,6 +12,7 @@ from waypost._base.protocol.native.declarations import (
     EntrySource,
 )
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost.errors import repr_without
 from waypost.model import ServiceName, SessionId
 
 _UNDECLARED: Final = DeclaredService()
@@ -51,6 +52,8 @@ class DeclarationTable(msgspec.Struct, eq=False):
     # The source of each declaration, and of the identities and trust rules that have one. Code
     # that deletes an identity or a trust rule must also delete its source.
     sources: dict[EntryKey, EntrySource] = {}
+
+    __repr__ = repr_without("services")  # A webhook's URL can hold a secret.
 
     def of(self, name: ServiceName) -> DeclaredService:
         """Return the declaration of a service, or the defaults if it has none."""

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from waypost._base.protocol.native.commands import OperatorValues, Override, Register
 from waypost._base.protocol.overrides import maintenance_why, weight_in
 from waypost._server.catalog.tables.copy_on_write import overlay
+from waypost.errors import repr_without
 from waypost.model import InstanceKey, ServiceName, namespace_of
 
 NO_VALUES: Final = OperatorValues()
@@ -52,6 +53,8 @@ class OverrideTable(msgspec.Struct, eq=False):
     gone: dict[InstanceKey, int] = {}
 
     hosts: dict[HostKey, DrainedHost] = {}
+
+    __repr__ = repr_without("layers")  # A provider's checks can hold credentials.
 
     def overlaid(self) -> OverrideTable:
         return OverrideTable(
