@@ -75,12 +75,17 @@ def without_additions(meta: dict[str, str]) -> dict[str, str]:
         return meta
 
     added = {ADDED_KEY, *added_items(meta)}
-    if weights_to_restore(weight_in(meta), meta):
-        added.add("weight")  # A listing has replaced it, and the client has not changed it.
+    if _has_listed_weight(meta):
+        added.add("weight")
 
     # A client can name any key as added, but must not remove those that an API or a sync relies on.
     removable = {key for key in added if key.startswith(_REMOVABLE_PREFIXES)}
     return {key: text for key, text in meta.items() if key not in removable}
+
+
+def _has_listed_weight(meta: dict[str, str]) -> bool:
+    """Return True if a listing has replaced the key "weight", and the client has not changed it."""
+    return bool(weights_to_restore(weight_in(meta), meta))
 
 
 def weights_to_restore(sent_weight: float | None, meta: Mapping[str, str | None]) -> list[float]:

@@ -159,9 +159,7 @@ class Server:
         self._extensions = load_apis(self.config)
 
         try:
-            if self.config.sites:
-                self._site_links = SiteLinks(self.config.sites)
-                await self._site_links.open()
+            await self._open_links()
             port = await self._open_node()
         except BaseException:
             await self._close_links()
@@ -202,6 +200,11 @@ class Server:
             self._listeners.append(listener)
             await listener.start()
 
+    async def _open_links(self) -> None:
+        if self.config.sites:
+            self._site_links = SiteLinks(self.config.sites)
+            await self._site_links.open()
+
     async def _close_links(self) -> None:
         links = self._site_links
         self._site_links = None
@@ -229,9 +232,10 @@ class Server:
         self.addresses["native"] = join_host_port(*await port.open())
         try:
             address = config.node.address or self.native_address
+            settings = _node_settings(config, address)
             self.node = await open_node(
                 msgspec.structs.replace(config.node, address=address),
-                _node_settings(config, address),
+                settings,
                 port=port,
                 clock=self._clock,
                 on_fatal=self._on_fatal,
@@ -325,11 +329,7 @@ class Server:
             await self._start_listeners([operators])
 
         if self._certificate is None and self._has_cluster_secret:
-            node = self.node
-            self._certificate = ServerCertificate(
-                SignedByRegistry(node.keys, lambda: _certificate_names(self.config)),
-                lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
-            )
+            self._certificate = self._generate_certificate()
 
         if self._certificate is not None and not self._is_tls_started:
             self._is_tls_started = True
@@ -353,6 +353,15 @@ class Server:
         is_needed = needs_admins or (is_useful and not config.node.is_default_dir)
         is_possible = HAS_OPERATOR_SOCKET and bool(config.node.data_dir)
         return is_needed and is_possible
+
+    def _generate_certificate(self) -> ServerCertificate:
+        """Return a certificate that is signed by the registry's own authority."""
+        config = self.config
+        node = self.node
+        return ServerCertificate(
+            SignedByRegistry(node.keys, lambda: _certificate_names(config)),
+            lambda: node.wall_ms() / 1000 + node.peers.clock_offset_s(),
+        )
 
     async def _start_tls(self, certificate: ServerCertificate) -> None:
         self.node.keys.on_change.append(certificate.renew)

@@ -155,9 +155,7 @@ class Manifests:
             # If files were only added, the folder still holds its earlier revisions.
             intact_since = revision if comparison.changed_file else earlier.intact_since
 
-            is_shipped = bool(earlier.shipped_folder)
-            paths = earlier.files if is_shipped else _paths_in(folder)
-            files = _read_files(folder, paths, earlier.files, is_shipped=is_shipped)
+            files = _current_files(folder, earlier)
             manifest = _Manifest(revision, files, intact_since, earlier.shipped_folder)
             self._scans[folder] = _Scan(manifest, Comparison(revision), is_saved=False)
 
@@ -326,6 +324,13 @@ def _compared(folder: Path, stored: _Manifest) -> _Scan:
     has_added_files = not is_shipped and any(path not in files for path in _paths_in(folder))
     comparison = Comparison(stored.revision, changed_file, has_added_files)
     return _Scan(replace(stored, files=files), comparison, is_saved=files == stored.files)
+
+
+def _current_files(folder: Path, earlier: _Manifest) -> dict[bytes, Entry]:
+    """Return the files for a folder's next manifest."""
+    is_shipped = bool(earlier.shipped_folder)
+    paths = earlier.files if is_shipped else _paths_in(folder)
+    return _read_files(folder, paths, earlier.files, is_shipped=is_shipped)
 
 
 def _paths_in(folder: Path, is_wanted: Callable[[bytes], bool] = bool) -> list[bytes]:

@@ -511,7 +511,8 @@ class Attempt:
 
         cause = cause_of(self.describe_ending(by))
         if cause == "wait":  # The caller has stopped waiting. A long silence counts as a stall.
-            body.abandon(monotonic() - self._received_s)
+            silent_s = monotonic() - self._received_s
+            body.abandon(silent_s)
         elif cause == "deadline":  # Only the attempt's duration counts against the instance.
             body.expire()
         elif cause == "instance":  # The attempt counts as a failure.

@@ -166,7 +166,8 @@ def pause_during_forks(run_on_thread: _RunOnThread) -> None:
         )
 
     uwsgi = running_uwsgi()
-    if uwsgi and not uwsgi.worker_id():  # The master has the id 0.
+    is_uwsgi_master = uwsgi and not uwsgi.worker_id()  # The master has the id 0.
+    if is_uwsgi_master:
         UwsgiForkPause(run_on_thread).install()
 
 

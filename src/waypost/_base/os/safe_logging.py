@@ -78,7 +78,8 @@ class _HubQueue:
             # A handler may block, which is not allowed in the hub itself.
             self.hub.loop.run_callback_threadsafe(gevent.spawn, self.flush)
 
-        if self._fallback_pid != pid:
+        has_fallback_thread = self._fallback_pid == pid
+        if not has_fallback_thread:
             start_real_thread = gevent.monkey.get_original("_thread", "start_new_thread")
             start_real_thread(self._write_overdue, ())
             self._fallback_pid = pid
@@ -199,7 +200,8 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
 def report_fault(place: str) -> None:
     """Log the exception that is being handled, which must not reach the application."""
     now_s = monotonic()
-    if now_s >= faults.get(place, now_s):
+    allowed_from_s = faults.get(place, now_s)
+    if now_s >= allowed_from_s:
         faults[place] = now_s + FAULT_PAUSE_S
         text = "Waypost continues after an unexpected error in %s."
         log.error(text, place, exc_info=sys.exception())

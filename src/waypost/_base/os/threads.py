@@ -98,7 +98,10 @@ def _thread_waiter() -> _Waiter:
     lock.acquire()
 
     def block(timeout_s: float | None) -> None:
-        lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
+        if timeout_s is None:
+            lock.acquire()
+        else:
+            lock.acquire(timeout=timeout_s)
 
     return lock.release, block
 

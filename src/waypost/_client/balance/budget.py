@@ -152,11 +152,7 @@ class RetryBudget:
             began_s: The time at which the failed attempt began.
             now_s: The current time.
         """
-        histories = {
-            endpoint: history
-            for endpoint in endpoints
-            if (history := self._histories.get(endpoint)) is not None
-        }
+        histories = self._known_histories(endpoints)
         failing = _failing(histories, kind, now_s)
 
         are_few_failing = len(failing) <= min(len(endpoints) / 2, _FEW_FAILING_MAX)
@@ -173,6 +169,14 @@ class RetryBudget:
         if self._tokens >= _cost(kind):
             return RetryVerdict(is_allowed=True, avoided=_ids_of(failing))
         return RetryVerdict(is_allowed=False)
+
+    def _known_histories(self, endpoints: Sequence[TrackedEndpoint]) -> _Histories:
+        histories: dict[TrackedEndpoint, _History] = {}
+        for endpoint in endpoints:
+            history = self._histories.get(endpoint)
+            if history is not None:
+                histories[endpoint] = history
+        return histories
 
     def note_retry(self, endpoint: TrackedEndpoint, kind: FailureKind, now_s: float) -> None:
         """Record a retry, and take its cost from the tokens.

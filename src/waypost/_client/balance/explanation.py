@@ -58,11 +58,7 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
         if self.version_share is not None:
             parts.append(f"its version gets {100 * self.version_share:.3g}% of the calls")
 
-        parts += [
-            f"compared {candidate.id} ({candidate.in_flight} in flight, "
-            f"slowness {candidate.slowness:.2f}, load weight {candidate.load_weight:.2f})"
-            for candidate in self.compared
-        ]
+        parts += [_describe_comparison(candidate) for candidate in self.compared]
 
         limited = [candidate for candidate in self.candidates if candidate.why]
         parts += [
@@ -70,3 +66,10 @@ class Choice(msgspec.Struct, frozen=True, gc=False):
             for candidate in limited[:10]
         ]
         return "; ".join(parts)
+
+
+def _describe_comparison(candidate: Candidate) -> str:
+    return (
+        f"compared {candidate.id} ({candidate.in_flight} in flight, "
+        f"slowness {candidate.slowness:.2f}, load weight {candidate.load_weight:.2f})"
+    )

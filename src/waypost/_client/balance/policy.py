@@ -122,8 +122,9 @@ class Weighted:
 
         slot_counts = dict(zip(endpoints, slots, strict=True))
         if slot_counts != self._slot_counts:
-            self._next = rotation(endpoints, slots, self._random())
+            next_endpoint = rotation(endpoints, slots, self._random())
             self._slot_counts = slot_counts
+            self._next = next_endpoint
 
     def pick(self) -> TrackedEndpoint:
         return self._next()
@@ -151,7 +152,8 @@ def cycle_from(endpoints: Sequence[TrackedEndpoint], start: int) -> Callable[[],
     # The n-th call returns ``endpoints[(start + n) % len(endpoints)]``, without any Python code.
     # Unlike ``count``, ``itertools.cycle`` is not thread-safe on a free-threaded CPython 3.14.
     indexes = map(mod, count(start), repeat(len(endpoints)))
-    return map(list(endpoints).__getitem__, indexes).__next__
+    rotating = map(list(endpoints).__getitem__, indexes)
+    return rotating.__next__
 
 
 def slots_of(weights: Sequence[float | None]) -> list[int]:

@@ -473,15 +473,11 @@ class ServicePool:
         # Step 5: change the instances' shares if necessary.
         is_overloaded = endpoint.overload.until_ns > now_ns
         if is_overloaded:
-            earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
-            self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
+            self._plan_early_update()
         if why_eject and endpoint.ejection.returns_ns <= now_ns:  # It is not ejected yet.
             self._eject(endpoint, why_eject, now_ns)
         elif endpoint.seems_down and self._detector.needs_ejected_peers(endpoint, now_ns):
-            # All instances in use are failing. An ejected one may have recovered in the meantime,
-            # so it is now the better chance.
-            self._detector.cancel_ejections_of_peers(endpoint, now_ns)
-            self._update_shares(now_ns)
+            self._readmit_peers(endpoint, now_ns)
         elif now_ns >= self._shares_due_ns:
             self._update_shares(now_ns)
 
@@ -503,6 +499,19 @@ class ServicePool:
             consecutive_failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
             calls_to_avoid = consecutive_failures * _CALLS_TO_AVOID_PER_FAILURE
             endpoint.calls_left_to_avoid = min(calls_to_avoid, _CALLS_TO_AVOID_MAX)
+
+    def _plan_early_update(self) -> None:
+        """Make the shares due as soon as ``_UPDATE_PAUSE_NS`` allows."""
+        earliest_ns = self._shares_updated_ns + len(self.endpoints) * _UPDATE_PAUSE_NS
+        self._shares_due_ns = min(self._shares_due_ns, earliest_ns)
+
+    def _readmit_peers(self, endpoint: TrackedEndpoint, now_ns: int) -> None:
+        """End the ejections of an instance's peers, because all instances in use are failing.
+
+        An ejected instance may have recovered in the meantime, so it is now the better chance.
+        """
+        self._detector.cancel_ejections_of_peers(endpoint, now_ns)
+        self._update_shares(now_ns)
 
     def _eject(self, endpoint: TrackedEndpoint, why: str, now_ns: int) -> None:
         returns_ns = endpoint.ejection.eject(why, now_ns, self._random())
@@ -549,6 +558,7 @@ class ServicePool:
         listed = [
             endpoint for endpoint in known if endpoint in in_use or not is_pickable(endpoint.record)
         ]
+        compared = _compared_with(chosen, routing)
 
         versions = routing.versions
         version_share = None
@@ -558,7 +568,7 @@ class ServicePool:
         return Choice(
             policy=name_of(self.policy),
             chosen=None if chosen is None else describe(chosen),
-            compared=tuple(map(describe, _compared_with(chosen, routing))),
+            compared=tuple(map(describe, compared)),
             candidates=tuple(map(describe, listed)),
             usual_ms=self._latency.usual_ns / 1e6,
             version_share=version_share,

@@ -15,7 +15,7 @@ published ``Versions`` object is never changed.
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from itertools import accumulate, chain, count
+from itertools import accumulate, count
 from typing import Final
 
 from waypost._base.protocol.calls.call_settings import PolicyName
@@ -241,6 +241,22 @@ def _instances_of(groups: Iterable[Group]) -> tuple[TrackedEndpoint, ...]:
     return instances
 
 
+def _with_reserves(
+    instances: tuple[TrackedEndpoint, ...], groups: Iterable[Group]
+) -> tuple[TrackedEndpoint, ...]:
+    for group in groups:
+        instances += group.reserves
+    return instances
+
+
+def _with_lower_tiers(
+    instances: tuple[TrackedEndpoint, ...], lower_tiers: list[list[Group]]
+) -> tuple[TrackedEndpoint, ...]:
+    for tier in lower_tiers:
+        instances += _instances_of(tier)
+    return instances
+
+
 def _is_limited_to_retries(rule: RoutingRule, version: str) -> bool:
     """Return True if a group for a version without eligible instances would get no first attempts.
 
@@ -361,10 +377,7 @@ class Routing:
         next_updates_ns = [group.update_shares(self._zone, now_ns) for group in groups.values()]
 
         shares = shares_among(rule, sizes_of(groups)) if rule else {}
-        best_tier = common.endpoints
-        for version in shares:
-            best_tier += groups[version].reserves
-
+        best_tier = _with_reserves(common.endpoints, [groups[version] for version in shares])
         if rule and shares:
             self._publish_split(rule, groups, now_ns)
         else:  # The calls ignore versions.
@@ -375,7 +388,7 @@ class Routing:
         lower_tiers = _reachable_lower_tiers(rule, groups, best_tier)
         self.groups = groups
         self._lower_tiers = lower_tiers
-        self.serving = best_tier + _instances_of(chain.from_iterable(lower_tiers))
+        self.serving = _with_lower_tiers(best_tier, lower_tiers)
         return min(next_updates_ns)
 
     def _publish_split(self, rule: RoutingRule, groups: dict[str, Group], now_ns: int) -> None:

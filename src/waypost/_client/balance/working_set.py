@@ -256,8 +256,7 @@ class WorkingSet:
 
         old_size = self._size
         self._resize(usual_ns, now_ns)
-        has_enough_calls = self._calls_since_rotation >= _ROTATION_CALLS
-        if has_enough_calls and now_ns >= self._rotated_ns + _ROTATION_NS:
+        if self._is_rotation_due(now_ns):
             self._rotate(now_ns)
             return True
         return self._size != old_size
@@ -283,6 +282,10 @@ class WorkingSet:
         self._resized_ns = now_ns
         self.calls = 0
         self._size = needed_size(usual_ns, self._interval_ns, self._handshakes)
+
+    def _is_rotation_due(self, now_ns: int) -> bool:
+        has_enough_calls = self._calls_since_rotation >= _ROTATION_CALLS
+        return has_enough_calls and now_ns >= self._rotated_ns + _ROTATION_NS
 
     def _rotate(self, now_ns: int) -> None:
         """Move the first instance to the end of the order."""

@@ -97,7 +97,14 @@ class LoggedConnection(msgspec.Struct, gc=False):
 def log_connection(
     service: str, identity: str, address: str, verdict: str, result: ConnectionResult
 ) -> None:
-    line = LoggedConnection(_time_text(time()), service, identity, address, verdict, result)
+    line = LoggedConnection(
+        time=_time_text(time()),
+        service=service,
+        identity=identity,
+        address=address,
+        verdict=verdict,
+        result=result,
+    )
     _writer.start()
     _writer.put(partial(_emit, logging.INFO, line))
 

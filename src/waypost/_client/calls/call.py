@@ -475,7 +475,8 @@ class BalancedCall[R](CallAdapter[R]):
 
         step = self.next_step()
         is_open = self.has_open_body(response)
-        if isinstance(step, Return):  # No retry follows, so the caller gets this response.
+        has_given_up = isinstance(step, Return)
+        if has_given_up:  # No retry follows, so the caller gets this response.
             if is_open:
                 self._count_reading_as_in_flight(started, response)
             return None

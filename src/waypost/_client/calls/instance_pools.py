@@ -122,6 +122,13 @@ class _ServicePools[P]:
         self.peak_in_flight = 0
         self.last_near_peak_s = 0.0
 
+    def reset_old_peak(self, in_flight: int, cutoff_s: float) -> None:
+        if self.last_near_peak_s < cutoff_s:
+            self.peak_in_flight = in_flight
+
+    def pools_max(self) -> int:
+        return POOLS_BASE + 2 * self.peak_in_flight
+
     def has_more_than_minimum(self) -> bool:
         return len(self.entries) > POOLS_MIN
 
@@ -234,7 +241,7 @@ class InstancePools[P]:
         for service, group in list(self._groups.items()):
             for entry in sorted(group.entries.values(), key=lambda entry: entry.used_s):
                 endpoint = entry.endpoint
-                is_gone = service.is_released or service.pool.find(endpoint.id) is not endpoint
+                is_gone = _is_gone(endpoint, service)
                 # A server that is stopping may mistake an idle connection for a pending request,
                 # and delay its exit.
                 is_draining = endpoint.record.health == "draining"
@@ -242,8 +249,7 @@ class InstancePools[P]:
                 if is_gone or is_draining or is_unused:
                     self._take(group, entry, taken)
 
-            if group.last_near_peak_s < cutoff_s:
-                group.peak_in_flight = service.in_flight
+            group.reset_old_peak(service.in_flight, cutoff_s)
             if not group.entries:
                 del self._groups[service]
 
@@ -260,7 +266,7 @@ class InstancePools[P]:
 
         for group in sorted(groups, key=lambda group: -len(group.entries)):
             candidates = list(group.entries.values())
-            pools_max = POOLS_BASE + 2 * group.peak_in_flight
+            pools_max = group.pools_max()
 
             # Apply the process's limit on connections.
             while (
@@ -298,3 +304,8 @@ class InstancePools[P]:
         del group.entries[entry.target, entry.destination]
         taken.append(entry.pool)
         return True
+
+
+def _is_gone(endpoint: TrackedEndpoint, service: LiveService) -> bool:
+    """Return True if the service is no longer watched, or its load balancer lacks the instance."""
+    return service.is_released or service.pool.find(endpoint.id) is not endpoint

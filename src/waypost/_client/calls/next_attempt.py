@@ -16,6 +16,7 @@ from waypost._client.balance.retries import (
     UNSENT_KINDS,
     CallState,
     Failure,
+    FailureKind,
     Retry,
     Return,
     ServiceState,
@@ -134,12 +135,15 @@ class NextAttempt:
         verdict = self._route.budget.judge_retry(candidates, kind, began_s, now_s)
         if verdict.is_allowed:
             return RetryVerdict(is_allowed=True, avoided=verdict.avoided | suspects)
+        return RetryVerdict(is_allowed=self._may_retry_despite_budget(kind))
 
-        # Once the budget has let a call retry a status such as 503, the call may use its remaining
-        # attempts for further errors. Timeouts are not covered, as the budget judges them
-        # separately.
-        is_covered = self._has_retried_status and kind != "attempt_timeout"
-        return RetryVerdict(is_allowed=is_covered)
+    def _may_retry_despite_budget(self, kind: FailureKind) -> bool:
+        """Return True if an earlier retry of this call covers a retry that the budget refuses.
+
+        Once the budget has let a call retry a status such as 503, the call may use its remaining
+        attempts for further errors. Timeouts are not covered, as the budget judges them separately.
+        """
+        return self._has_retried_status and kind != "attempt_timeout"
 
     def _retry(
         self, retry: Retry, skipped: set[InstanceId], avoided: frozenset[InstanceId], now_s: float

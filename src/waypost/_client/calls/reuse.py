@@ -73,11 +73,14 @@ def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[
     # that time only if no other call is in flight.
     is_only_call = endpoint.in_flight == 1
     if is_only_call and is_open():
-        idle_s = now_s - max(responded_s, endpoint.ended_s)
-        # Round down, as timeouts are whole seconds, and gunicorn applies them up to a second late.
-        proven_s = floor(idle_s - _MARGIN_S)
-        endpoint.keep_alive_s = max(endpoint.keep_alive_s, proven_s)
+        _learn_keep_alive(endpoint, idle_s=now_s - max(responded_s, endpoint.ended_s))
     return True
+
+
+def _learn_keep_alive(endpoint: TrackedEndpoint, idle_s: float) -> None:
+    # Round down, because timeouts are whole seconds, and gunicorn applies them up to a second late.
+    proven_s = floor(idle_s - _MARGIN_S)
+    endpoint.keep_alive_s = max(endpoint.keep_alive_s, proven_s)
 
 
 class Reuse:

@@ -152,11 +152,12 @@ class CallRouter:
 
     def with_default_policy(self, policy: PolicyName) -> CallRouter:
         """Return a router that uses this policy unless the service or the balancer sets one."""
+        pool_options = self._pool_options | {"default_policy": policy}
         return CallRouter(
             self._registry,
             overrides=self._overrides,
             services=self._services,
-            pool_options=self._pool_options | {"default_policy": policy},
+            pool_options=pool_options,
         )
 
     def settings_for(self, service: LiveService) -> EffectiveSettings:

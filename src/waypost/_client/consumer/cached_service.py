@@ -143,8 +143,7 @@ def site_ages_ms(entry: CachedService | None) -> dict[str, int] | None:
 
     now_ms = time.time_ns() // 1_000_000
     by_site = {record.site: record for record in entry.records if record.site}
-    ages_ms = {
-        site: max(0, now_ms - as_of_ms_of(record, entry.as_of_ms))
-        for site, record in by_site.items()
-    }
+    ages_ms: dict[str, int] = {}
+    for site, record in by_site.items():
+        ages_ms[site] = max(0, now_ms - as_of_ms_of(record, entry.as_of_ms))
     return ages_ms or None

@@ -13,7 +13,10 @@ served: Final[list[str]] = []
 
 def own_name(namespace: str) -> str:
     """Return ``$WAYPOST_SERVICE``, or else the first served name, or else the program's name."""
-    name = os.environ.get("WAYPOST_SERVICE") or (served[0] if served else _program_name())
+    name = os.environ.get("WAYPOST_SERVICE")
+    if not name:
+        name = served[0] if served else _program_name()
+
     encodable = name.encode(errors="replace").decode()
     return qualified(encodable, namespace)
 

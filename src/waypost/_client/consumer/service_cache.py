@@ -374,7 +374,8 @@ class ServiceCache:
         if len(files) <= FILES_MAX:
             return
 
-        for path in sorted(files, key=_modified_at)[: len(files) - FILES_MAX]:
+        by_age = sorted(files, key=_modified_at)
+        for path in by_age[: len(files) - FILES_MAX]:
             path.unlink(missing_ok=True)
 
     def _warn_once(self, what: str) -> None:

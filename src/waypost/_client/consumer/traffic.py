@@ -393,10 +393,7 @@ class ServiceTraffic:
             self._judge_page(tally, attempt, status)
 
         key = self._key(attempt, prefix + status, bucket)
-        failed_route = ""
-        if bucket == FAILED and request is not None:
-            method, target = request
-            failed_route = route_of(method, target) if target else ""
+        failed_route = _route_of_request(request) if bucket == FAILED else ""
         if attempt in tally.streams:
             tally.end_stream(attempt, key, monotonic_ns(), failed_route)
         elif failed_route:
@@ -463,3 +460,11 @@ class ServiceTraffic:
 
 def _is_local(attempt: _Attempt) -> bool:
     return SITE_KEY not in attempt.instance.meta
+
+
+def _route_of_request(request: tuple[str, str] | None) -> str:
+    """Return the route for a method and a target, or "" if they are unknown."""
+    if request is None:
+        return ""
+    method, target = request
+    return route_of(method, target) if target else ""

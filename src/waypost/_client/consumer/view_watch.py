@@ -174,6 +174,7 @@ class ViewWatch:
         remote_ages_ms = None
         if since or has_sites:
             remote_ages_ms = site_ages_ms(live_view.cached())
+        has_remote_instances = remote_ages_ms is not None
 
         consumer = "" if live_view.is_guess else own_name(self._context.namespace.name)
 
@@ -183,7 +184,7 @@ class ViewWatch:
             weights=True,  # Also send the load-balancing weights.
             rule=True,  # Also send the routing rules.
             consumer=consumer,
-            holds_other_sites=remote_ages_ms is not None,
+            holds_other_sites=has_remote_instances,
             site_ages_ms=remote_ages_ms,
             since_age_ms=since_age_ms,
         )

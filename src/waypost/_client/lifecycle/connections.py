@@ -113,10 +113,14 @@ class Connections:
                 requests.append(InFlight(age_s=statistics.since_sent_ms / 1000, stream_s=None))
             elif statistics.unsent or (pauses and statistics.may_be_streaming):
                 age_s = statistics.since_received_ms / 1000
-                # The response began when the socket was last seen waiting, if it ever was.
-                stream_s = now_s - self._waited_s.get(statistics.inode, -inf)
+                stream_s = self._stream_s(statistics.inode, now_s)
                 requests.append(InFlight(age_s=age_s, stream_s=stream_s))
         return requests
+
+    def _stream_s(self, inode: int, now_s: float) -> float:
+        """Return the time since a response began, or infinity if its beginning was not seen."""
+        waited_s = self._waited_s.get(inode)
+        return inf if waited_s is None else now_s - waited_s
 
 
 def is_closed(listening: Listening) -> bool:

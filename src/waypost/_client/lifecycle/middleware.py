@@ -146,6 +146,12 @@ async def _respond(send: Any, kind: str, status: int, headers: Any, text: bytes)
     await send({"type": f"{kind}.response.body", "body": text})
 
 
+def _rejected_asgi_target(service: str, targets: bytes, scope: Any) -> str:
+    """Return the request's target if it was meant for another service, or else ""."""
+    _, port = scope.get("server") or ("", None)
+    return rejected_target(service, targets.decode("latin-1"), port)
+
+
 async def _reject_asgi(target: str, scope: Any, receive: Any, send: Any) -> None:
     """Read and drop the body of a misdirected request, and send the rejection."""
     left = DISCARDED_BYTES_MAX
@@ -188,9 +194,8 @@ class MeasuredAsgi(MeasuredApp):
                 kind = "probe"
 
         if targets:
-            _, port = scope.get("server") or ("", None)
-            target = rejected_target(self._service, targets.decode("latin-1"), port)
-            if target:  # The request was meant for another service.
+            target = _rejected_asgi_target(self._service, targets, scope)
+            if target:
                 return _reject_asgi(target, scope, receive, send)
 
         if scope["type"] == "http":

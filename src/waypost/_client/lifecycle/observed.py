@@ -163,18 +163,28 @@ class Worker(asyncio.Protocol):
         self.is_frozen = self._cpu_time == previous_cpu_time or self._silent_s > BLOCKED_S
         self._server.update()
 
-    def _take_state(self, state: State) -> None:
-        # Restore the types of the registry and the checks, which JSON has lost.
-        settings = state.settings
+    def _drop_untrusted_registry(self, settings: InstanceSettings) -> None:
+        """Ignore the registry that a worker names if it runs as another user.
+
+        That user must not make this process read a file, or send its token elsewhere.
+        """
+        if self._is_foreign:
+            settings.options.pop("registry", None)
+            settings.variables.pop("registry", None)
+
+    def _restore_types(self, settings: InstanceSettings) -> None:
         for values in settings.options, settings.variables:
             registry = conceal(values.pop("registry", None))
-            # A worker that runs as another user must not make this process read a file, or send
-            # its token elsewhere.
-            if registry and not self._is_foreign:
+            if registry:
                 values["registry"] = registry
-        if checks := settings.options.get("checks"):
+
+        checks = settings.options.get("checks")
+        if checks:
             settings.options["checks"] = msgspec.convert(checks, list[Check])
 
+    def _take_state(self, state: State) -> None:
+        self._drop_untrusted_registry(state.settings)
+        self._restore_types(state.settings)
         self.state = state
         if self not in self._server.workers:
             self._server.workers.append(self)
@@ -323,7 +333,10 @@ class ObservedServer(Server):
 
     def _first_ports(self) -> set[int]:
         """Return the ports of the server that began to start first."""
-        return next((worker.ports for worker in self.workers if worker.ports), set[int]())
+        for worker in self.workers:
+            if worker.ports:
+                return worker.ports
+        return set()
 
     def _apply_hook_settings(self, chosen: Listening | None) -> None:
         """Combine the registrar's settings with those of the chosen server's newest worker.
@@ -374,8 +387,12 @@ class ObservedServer(Server):
         there are none either, they are those that have only imported the application.
         """
         serving = self.in_phase("serving")
+        workers = _workers_at(listening, serving)
+        if workers:
+            return workers
+
         behind_proxy = [worker for worker in serving if not worker.ports]
-        return _workers_at(listening, serving) or behind_proxy or self.in_phase("imported")
+        return behind_proxy or self.in_phase("imported")
 
     def _update_replacement_wait(self, *, is_listening: bool) -> None:
         """Start or end the wait for a working worker, after which the server counts as down.

@@ -182,11 +182,7 @@ class HttpResponseReader:
                 advice = _advice_on_redirect(check, elsewhere)
                 elsewhere = None
             elif code in _HOST_NOT_ALLOWED:
-                advice = (
-                    f"The check sent the host {_sent_host(check)}. If the program has a list of "
-                    "allowed hosts, add that host, or set check_header to Host=NAME with a name "
-                    "from the list."
-                )
+                advice = _advice_on_refusal(check)
 
         if advice:  # It precedes the body, because most displays shorten the output.
             text += f" - {advice}"
@@ -234,6 +230,13 @@ def _advice_on_redirect(check: Check, redirected: Check) -> str:
     return (
         f"The check sent the host {_sent_host(check)}, and follows no redirect to another host, "
         f"port or scheme. {fix}"
+    )
+
+
+def _advice_on_refusal(check: Check) -> str:
+    return (
+        f"The check sent the host {_sent_host(check)}. If the program has a list of allowed hosts, "
+        "add that host, or set check_header to Host=NAME with a name from the list."
     )
 
 

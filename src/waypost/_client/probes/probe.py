@@ -75,13 +75,7 @@ class Probes:
     async def probe(self, check: Check) -> ProbeResult:
         """Probe a target once, within the check's timeout, which excludes name lookups."""
         if check.kind == "script":
-            if self._scripts is not None:
-                return await self._scripts.run(check)
-            return ProbeResult(
-                "critical",
-                "Script checks are disabled on this node. Start it with 'waypost serve "
-                "--check-scripts'.",
-            )
+            return await self._run_script(check)
 
         timeout_s = check.probe_timeout_ms / 1000
         progress = _Progress()
@@ -103,6 +97,15 @@ class Probes:
                 is_unreachable=True,
                 is_silent=not progress.has_connected,
             )
+
+    async def _run_script(self, check: Check) -> ProbeResult:
+        if self._scripts is None:
+            return ProbeResult(
+                "critical",
+                "Script checks are disabled on this node. Start it with 'waypost serve "
+                "--check-scripts'.",
+            )
+        return await self._scripts.run(check)
 
     async def _follow_redirects(
         self, check: Check, left_s: float, progress: _Progress

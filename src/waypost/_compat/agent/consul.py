@@ -114,10 +114,8 @@ class ConsulProxy:
         raw_path = canonical_path(http.head.raw_path.decode("latin-1")).encode("latin-1")
         path = path_of(raw_path)
 
-        if path == "/readyz" and (problem := self._session.problem):
-            return BufferedResponse.of(f"{problem}\n".encode(), 503, PLAIN)
         if path in ("/healthz", "/readyz"):
-            return BufferedResponse.of(b"ok\n", 200, PLAIN)
+            return self._health_response(path)
         if not path.startswith(("/v1/", READY_PREFIX)) and path not in forwarding.GATEWAY_PATHS:
             raise ConsulError(
                 404,
@@ -141,6 +139,11 @@ class ConsulProxy:
             return await self._handle(http, request, query)
         finally:
             limit.add(account, -1)
+
+    def _health_response(self, path: str) -> BufferedResponse:
+        if path == "/readyz" and (problem := self._session.problem):
+            return BufferedResponse.of(f"{problem}\n".encode(), 503, PLAIN)
+        return BufferedResponse.of(b"ok\n", 200, PLAIN)
 
     def _sender_at(self, address: str) -> str:
         return account_at(self.connection_tracker.accounts.network_of(address))

@@ -64,6 +64,8 @@ _INSTANCE_LISTS: Final = ("/v1/catalog/service/", "/v1/health/service/")
 
 # The delay between attempts of a blocking query that the cache can serve. It may last minutes.
 POLL_S: Final = 1.0
+# The statuses of a refused token. The REST API uses 401 for a token that it does not know.
+_REFUSALS: Final = (401, 403)
 
 
 class _Check(msgspec.Struct, rename="pascal"):
@@ -176,10 +178,7 @@ class ConsulCache:
         if not node.is_up_to_date:
             return  # A node that lags may lack a new token or grant.
 
-        is_token_unknown = refusal.status_code == 401 or refusal.body.startswith(
-            UNKNOWN_ACL.encode()
-        )
-        if is_token_unknown:
+        if _is_token_unknown(refusal):
             refused = cache.entries_for(token_key)
         else:
             # The token is valid, and only lacks the grant for this one read.
@@ -216,6 +215,10 @@ def accepts_stale(query: ConsulQuery) -> bool:
 
 def index_of(response: BufferedResponse) -> int:
     return int(dict(response.headers).get(b"x-consul-index", 0))
+
+
+def _is_token_unknown(refusal: BufferedResponse) -> bool:
+    return refusal.status_code == 401 or refusal.body.startswith(UNKNOWN_ACL.encode())
 
 
 def _services_in(path: str, target: bytes) -> list[str]:
@@ -417,8 +420,7 @@ def _can_answer_now(cached: BufferedResponse, query: ConsulQuery, left_s: float)
 
 
 def _is_refusal(response: BufferedResponse) -> bool:
-    # The REST API uses 401 for a token that it does not know.
-    return response.status_code in (401, 403) or DENY_HEADER in response.headers
+    return response.status_code in _REFUSALS or DENY_HEADER in response.headers
 
 
 def _with_wait(request: Request, wait_s: float) -> Request:

@@ -100,8 +100,10 @@ class DnsCache:
             return False
 
         keys = _keys_of(exchange.query)
-        if code == REFUSED and not self._accept_refusal(keys.copy, exchange.node):
-            return False
+        if code == REFUSED:
+            is_refusal_accepted = self._handle_refusal(keys.copy, exchange.node)
+            if not is_refusal_accepted:
+                return False
 
         if not response.digest:
             # The reply is an error or comes from an upstream server, so any old copy is obsolete.
@@ -116,7 +118,7 @@ class DnsCache:
         self._store_verbatim(keys.verbatim, exchange)
         return True
 
-    def _accept_refusal(self, copy_key: Key, node: NodeSnapshot) -> bool:
+    def _handle_refusal(self, copy_key: Key, node: NodeSnapshot) -> bool:
         """Revoke the copy of a refused name. Return False instead if the refusal may be a mistake.
 
         A node that lags, or a registry that was restored from a backup, may just lack a new grant.
@@ -141,8 +143,7 @@ class DnsCache:
         # the values in ``stamp``.
         copy.request = exchange.query.data
         copy.stamp = stamp_of(exchange.node.change_counters, copy.counters)
-        # A copy is minor exactly if it has no records.
-        return self._lookups.store_unless_worse(copy, test_if_empty=lambda entry: entry.is_minor)
+        return self._lookups.store_unless_worse(copy, test_if_empty=_has_no_records)
 
     def _store_verbatim(self, key: Key, exchange: Exchange) -> None:
         """Cache a reply for which the node has no copy. If it is an error, drop the old entry."""
@@ -195,6 +196,10 @@ def _entry_for(key: Key, body: bytes, exchange: Exchange) -> Entry:
         revision=exchange.response.revision,
         is_disposable=_is_disposable(exchange.query.question, exchange.response.reply),
     )
+
+
+def _has_no_records(copy: Entry) -> bool:
+    return copy.is_minor  # A copy is minor exactly if it has no records.
 
 
 def digest_of(entry: Entry | None) -> bytes:

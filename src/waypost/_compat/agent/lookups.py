@@ -322,4 +322,5 @@ def _account_for_turns(entry: Entry) -> str:
     A client without a token could look up made-up names from many addresses, and get a turn for
     each address. The disposable entries of all such clients therefore share one account.
     """
-    return _ANY_ADDRESS if entry.is_disposable and is_address(entry.account) else entry.account
+    has_no_identity = is_address(entry.account)
+    return _ANY_ADDRESS if entry.is_disposable and has_no_identity else entry.account

@@ -170,7 +170,8 @@ class Replay:
         if entry.kind != "status" or not has_listing:
             return False
 
-        if self._listed.ttls_ms.get(abbreviated(entry.id)):
+        is_ttl_check_listed = bool(self._listed.ttls_ms.get(abbreviated(entry.id)))
+        if is_ttl_check_listed:
             return False
 
         may_be_listed_soon = (

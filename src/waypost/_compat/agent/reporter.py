@@ -166,22 +166,27 @@ class Reporter:
             next_report_s = time.monotonic() + REPORT_S
             problem = await self._try_report()
             if problem:
-                self.is_session_open = False
-                self._checks.reset_failing_time()
-                self._sync.lose(problem)
-                self._on_failure()
-
+                self._handle_failure(problem)
             if problem != previous_problem:
-                if problem:
-                    log.warning("%s", problem)
-                else:
-                    log.info("The session of %s is open.", self._machine)
+                self._log_change(problem)
             previous_problem = problem
 
             await asyncio.sleep(BATCH_S)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(next_report_s - time.monotonic()):
                     await self._is_report_due.wait()
+
+    def _handle_failure(self, problem: str) -> None:
+        self.is_session_open = False
+        self._checks.reset_failing_time()
+        self._sync.lose(problem)
+        self._on_failure()
+
+    def _log_change(self, problem: str) -> None:
+        if problem:
+            log.warning("%s", problem)
+        else:
+            log.info("The session of %s is open.", self._machine)
 
     async def _try_report(self) -> str:
         """Send a report. Return the reason why it failed, or "" if it succeeded."""

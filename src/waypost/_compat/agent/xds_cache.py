@@ -100,15 +100,13 @@ class XdsCache:
         async for body in cooperatively(bodies):
             name = _name_of(kind, body)
             key = _key_of(token_key, namespace, name)
-            entry = self._cache.get(key)
-            resources = {} if entry is None else _decode(entry.body)
+            resources = self._resources_of(key)
             if not resources and kind != LDS:
                 # Only a listener starts an entry. A gRPC client requests the listener first, so
                 # this skips the resources of other kinds of clients.
                 continue
 
-            resources.pop((kind, name), None)  # Move it to the end, as the most recently received.
-            resources[kind, name] = body
+            _put_last(resources, kind, name, body)
             contents = _Contents(resources, message.version_info)
             # The change counter for this response has not arrived yet. ``refresh`` sets the stamp.
             self._store(
@@ -119,10 +117,12 @@ class XdsCache:
                 continue  # The entry was not stored, for example because it is too large.
             if not uses_default_token:
                 self._cache.tokens[token_key] = request.token  # ``refresh`` needs the token.
+            self._follow(key, followed)
 
-            if key not in followed and len(followed) < FOLLOWED_MAX:
-                followed.add(key)
-                self._followers[key] += 1
+    def _follow(self, key: Key, followed: set[Key]) -> None:
+        if key not in followed and len(followed) < FOLLOWED_MAX:
+            followed.add(key)
+            self._followers[key] += 1
 
     def unfollow(self, followed: set[Key]) -> None:
         """Record that the stream that followed these entries has ended."""
@@ -209,8 +209,7 @@ class XdsCache:
                 return refusal
 
             namespace, _ = _parts_of(entry.subject)
-            cluster = NAMESPACE_PREFIX + namespace if namespace else ""
-            node = {"id": session.name, "cluster": cluster}
+            node = _node_of(session.name, namespace)
             return await _DeltaFetch(tunnel, _decode(entry.body)).run(node)
 
     def _replace(self, old: Entry, contents: _Contents, client_token: str, stamp: bytes) -> None:
@@ -226,6 +225,10 @@ class XdsCache:
         )
         if key != old.key:
             self._cache.drop(old.key)
+
+    def _resources_of(self, key: Key) -> Resources:
+        entry = self._cache.get(key)
+        return {} if entry is None else _decode(entry.body)
 
     def _store(
         self,
@@ -284,6 +287,12 @@ def _name_of(kind: Kind, body: bytes) -> str:
     return name
 
 
+def _put_last(resources: Resources, kind: Kind, name: str, body: bytes) -> None:
+    """Add or replace a resource, and move it to the end as the most recently received."""
+    resources.pop((kind, name), None)
+    resources[kind, name] = body
+
+
 def _key_of(token_key: bytes, namespace: str, name: str) -> Key:
     return token_key, XDS_SUBJECT + f"{namespace} {service_of(name)}".encode()
 
@@ -291,6 +300,10 @@ def _key_of(token_key: bytes, namespace: str, name: str) -> Key:
 def _parts_of(subject: bytes) -> tuple[str, str]:
     namespace, _, service = subject.removeprefix(XDS_SUBJECT).decode().partition(" ")
     return namespace, service
+
+
+def _node_of(machine: str, namespace: str) -> Message:
+    return {"id": machine, "cluster": NAMESPACE_PREFIX + namespace if namespace else ""}
 
 
 def _unpack(body: bytes) -> Any:

@@ -39,6 +39,7 @@ from waypost.model import Record
 
 # The Consul version that this API emulates. Clients use it to detect supported features.
 CONSUL_VERSION: Final = "1.16.4"
+_PROXY_HEADERS: Final = frozenset(("forwarded", "x-forwarded-for"))
 
 
 # The values of a member's `Status` in Serf, Consul's gossip library.
@@ -256,8 +257,8 @@ def _require_own_node(call: Call) -> None:
     if named_node(call):
         return
 
-    headers = call.query.headers
-    if "forwarded" in headers or "x-forwarded-for" in headers:
+    came_through_proxy = not _PROXY_HEADERS.isdisjoint(call.query.headers)
+    if came_through_proxy:
         raise ConsulError(
             400,
             "The request came through a proxy, so the client's machine is unknown. "

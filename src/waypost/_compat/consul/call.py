@@ -56,6 +56,7 @@ LEADER_AGE_MS_MAX: Final = 500
 # The maximum data age reported in response headers. Clients convert the age to nanoseconds in a
 # 64-bit integer, which a larger value could overflow.
 AGE_S_MAX: Final = 365 * 24 * 3600
+_MISSING: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 
 Build = Callable[[], Awaitable[list[bytes]]]  # Builds the JSON body of a response, in parts.
@@ -238,7 +239,7 @@ class Call(msgspec.Struct):
                 continue  # An integer means success.
             try:
                 unwrap(outcome)  # This raises the command's error.
-            except UnknownService, UnknownInstance, UnknownCheck, UnknownNode:
+            except _MISSING:
                 if not ignore_missing:
                     raise
 
@@ -308,7 +309,7 @@ class Call(msgspec.Struct):
             return Version(revision, state=state.servers())
 
         parts = await self.cached_body(cache_key, current_version, build, lane)
-        if may_be_missing and parts[0].rstrip() == b"[]":  # An indented body ends with a newline.
+        if may_be_missing and _is_empty_array(parts):
             return BufferedResponse.of(b"", 404, b"", self.headers(index))
         return response_of(parts, JSON, self.headers(index))
 
@@ -352,6 +353,11 @@ class Call(msgspec.Struct):
         if self.query.is_pretty:
             body = msgspec.json.format(body, indent=4) + b"\n"
         return BufferedResponse.of(body, status, JSON, headers)
+
+
+def _is_empty_array(parts: list[bytes]) -> bool:
+    """Return True if a JSON body is ``[]``. An indented body also ends with a newline."""
+    return parts[0].rstrip() == b"[]"
 
 
 async def encode_array(

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from functools import partial
 from itertools import chain, starmap
 from operator import itemgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -64,7 +64,7 @@ from waypost._server.registry.namespaces import short_name
 from waypost._server.registry.reads.catalog_reader import CatalogReader, nearest_check, own_check
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
-from waypost.model import dotted_name, written_name
+from waypost.model import Record, dotted_name, written_name
 
 _UUID: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
@@ -287,17 +287,9 @@ async def _register(call: Call, form: RegisterForm) -> None:
     instances: dict[str, CheckParent] = {}
     service_commands: list[Command] = []
     if form.service is not None:
-        catalog = call.reads.catalog
-        want = wanted_in_catalog(form.service, call.namespace)
-        records = catalog.service(want.service) or {}
-        instance_id = choose_instance_id(
-            records, want.service_id, form.node, prefers_plain_id=False
-        )
-        address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
-
-        service_commands = remove_same_id(catalog, form.node, want)
-        service_commands.append(Register(want.instance(instance_id, form.node, address)))
-        instances[want.service_id] = CheckParent(service=want.service, instance_id=instance_id)
+        new_service = _prepare_service(call, form, form.service)
+        instances[new_service.service_id] = new_service.as_parent
+        service_commands = new_service.commands
 
     failing_node_checks: list[Command] = []
     other_checks: list[Command] = []
@@ -340,6 +332,28 @@ def _node_commands(form: RegisterForm) -> list[Command]:
     return [PutNode(entry)]
 
 
+class _NewService(NamedTuple):
+    """The service in a registration, before it is written."""
+
+    service_id: str
+    as_parent: CheckParent  # For the checks in the same request that refer to `service_id`.
+    commands: list[Command]
+
+
+def _prepare_service(call: Call, form: RegisterForm, service: ServiceForm) -> _NewService:
+    """Validate a service, choose its instance id, and build the commands that register it."""
+    catalog = call.reads.catalog
+    want = wanted_in_catalog(service, call.namespace)
+    records = catalog.service(want.service) or {}
+    instance_id = choose_instance_id(records, want.service_id, form.node, prefers_plain_id=False)
+    address = form.address or call.view().nodes.address(form.node, "127.0.0.1")
+
+    removals = remove_same_id(catalog, form.node, want)
+    instance = want.instance(instance_id, form.node, address)
+    parent = CheckParent(service=want.service, instance_id=instance_id)
+    return _NewService(want.service_id, parent, [*removals, Register(instance)])
+
+
 async def _find_instance(call: Call, node: str, service_id: str) -> CheckParent:
     """Return the registered instance that a check's ``ServiceID`` refers to."""
     records = await call.state.on_node(node, service_id)
@@ -371,10 +385,12 @@ async def deregister(call: Call) -> BufferedResponse:
     require_node(form.node)
 
     await call.catch_up_with_leader()
-    if form.checkid and not form.serviceid:
+    if form.serviceid:
+        commands = await _service_removal(call, form.node, form.serviceid)
+    elif form.checkid:
         commands = _check_removal(call, form.node, form.checkid)
     else:
-        commands = await _removal(call, form.node, form.serviceid)
+        commands = await _node_removal(call, form.node)
 
     await call.write(commands, ignore_missing=True)
     return call.plain(True)
@@ -387,17 +403,20 @@ def _check_removal(call: Call, node: str, check_id: str) -> list[Command]:
     return [DropCheck(*CheckParent.of_check(state), check_id)]
 
 
-async def _removal(call: Call, node: str, service_id: str) -> list[Command]:
-    """Return the commands that remove a service, or the whole node if ``service_id`` is empty."""
+async def _service_removal(call: Call, node: str, service_id: str) -> list[Command]:
     catalog = call.reads.catalog
     records = await call.state.on_node(node, service_id)
     own = [record for record in records if may_change(catalog, record)]
     # If the client may change none of them, try to remove all, so that the request is denied.
-    commands: list[Command] = [
-        Deregister(record.instance.service, record.instance.id) for record in own or records
-    ]
-    if service_id:
-        return commands
+    return _deregistrations(own or records)
+
+
+async def _node_removal(call: Call, node: str) -> list[Command]:
+    catalog = call.reads.catalog
+    records = await call.state.on_node(node)
+    own = [record for record in records if may_change(catalog, record)]
+    # If the client may change none of them, try to remove all, so that the request is denied.
+    commands = _deregistrations(own or records)
 
     is_in_catalog = node in catalog.nodes.entries or bool(catalog.checks.of_node(node))
     if not is_in_catalog:
@@ -405,3 +424,7 @@ async def _removal(call: Call, node: str, service_id: str) -> list[Command]:
     if own and not is_allowed(DropNode(node)):
         return commands  # The client may remove its own services, but the node must stay.
     return [*commands, DropNode(node)]
+
+
+def _deregistrations(records: list[Record]) -> list[Command]:
+    return [Deregister(record.instance.service, record.instance.id) for record in records]

@@ -213,7 +213,10 @@ async def _read_as_consumer(call: Call, name: str) -> ServiceRead:
 
 async def _read_here_or_across_sites(call: Call, name: str) -> ServiceRead:
     """Read a service from all sites if other sites may provide it, and otherwise from one."""
-    if call.reads.site_names and not call.query.datacenter and name != OWN_SERVICE:
+    has_sites = bool(call.reads.site_names)
+    names_datacenter = bool(call.query.datacenter)
+    is_built_in = name == OWN_SERVICE
+    if has_sites and not names_datacenter and not is_built_in:
         return await _read_across_sites(call, name)
 
     index = await call.read(call.state.topic_at_site(name, call.query.index))

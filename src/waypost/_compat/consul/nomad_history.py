@@ -5,6 +5,7 @@ requests need not all reach the same server.
 """
 
 import re
+from collections.abc import Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -36,14 +37,20 @@ class NomadHistory:
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
         if applied.rechecked:  # Most entries change no check, and need not be searched.
-            # ``attributed`` has the commands that were written on behalf of an identity.
-            for _actor, commands, _outcomes in applied.attributed:
-                for command in commands:
-                    if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
-                        self.check_ids.record_use(command)
+            for command in _nomad_check_registrations(applied):
+                self.check_ids.record_use(command)
 
         for key, owner in applied.removed_by_nomad:
             self.former_owners.remember(key, owner)
+
+
+def _nomad_check_registrations(applied: Applied) -> Iterator[PutCheck]:
+    """Yield the commands in a log entry that register a check with an id in Nomad's format."""
+    # ``attributed`` has the commands that were written on behalf of an identity.
+    for _actor, commands, _outcomes in applied.attributed:
+        for command in commands:
+            if isinstance(command, PutCheck) and _NOMAD_CHECK.fullmatch(command.check.id):
+                yield command
 
 
 class _FormerOwner(NamedTuple):
@@ -117,7 +124,8 @@ class CheckIds:
         # be a copy, so record nothing in that case. Two users are enough to tell.
         user = command.service, command.id
         current_users = list(islice(catalog.checks.instances_with(machine, check_id), 2))
-        if current_users == [user]:
+        is_only_user = current_users == [user]
+        if is_only_user:
             self._first_users[machine, check_id] = user
 
         if len(self._first_users) > CHECKS_MAX:

@@ -18,6 +18,10 @@ from waypost._server.registry.namespaces import full_name
 from waypost.errors import Invalid
 from waypost.model import NO_PORT, Instance, ServiceName, validate_instance, validate_service
 
+_UNSPECIFIED_ADDRESSES: Final = ("0.0.0.0", "::", "[::]")
+# The values of `Kind` for an ordinary service. The other kinds belong to the service mesh.
+_ORDINARY_KINDS: Final = ("", "typical")
+
 
 class AddressForm(msgspec.Struct):
     address: str = ""
@@ -185,7 +189,8 @@ def _with_original_weights(form: ServiceForm) -> ServiceForm:
     if form.weights is None:
         return form
     recorded = weights_to_restore(form.weights.passing, form.meta)
-    if len(recorded) != 2:
+    has_both_weights = len(recorded) == 2
+    if not has_both_weights:
         return form
 
     original_passing, original_warning = recorded
@@ -208,7 +213,7 @@ def validate_service_form(form: ServiceForm, namespace: str = "") -> WantedServi
     name = form.service_name
     if not name:
         raise ConsulError(400, "Missing service name")
-    if form.address in ("0.0.0.0", "::", "[::]"):
+    if form.address in _UNSPECIFIED_ADDRESSES:
         raise ConsulError(400, "Invalid service address")
     if _is_in_mesh(form):
         raise ConsulError(
@@ -235,7 +240,7 @@ def validate_service_form(form: ServiceForm, namespace: str = "") -> WantedServi
 
 
 def _is_in_mesh(form: ServiceForm) -> bool:
-    if form.kind not in ("", "typical") or _has_value(form.proxy):
+    if form.kind not in _ORDINARY_KINDS or _has_value(form.proxy):
         return True
     connect = form.connect
     return connect is not None and (connect.native or connect.sidecarservice is not None)

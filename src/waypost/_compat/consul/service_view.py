@@ -52,9 +52,7 @@ class ServicesView:
         """
         service = self._render_common(record, for_discovery=for_discovery)
         if weight is not None:
-            shown = int(weight)
-            _show_in_meta(service, record.instance, shown)
-            service["Weights"] = {"Passing": shown, "Warning": shown}
+            _override_weights(service, record.instance, int(weight))
         elif for_discovery and is_lowered(record):
             # Frameworks such as Spring and Kratos read the metadata instead of ``Weights``.
             _show_in_meta(service, record.instance, whole_weight(effective_weight(record)))
@@ -188,6 +186,15 @@ def listed_tags(record: Record) -> tuple[str, ...]:
 def created_at(record: Record) -> Revision:
     """Return the best available estimate of the revision at which an instance was registered."""
     return min(record.instance.incarnation, record.revision)
+
+
+def _override_weights(service: dict[str, Any], instance: Instance, shown_weight: int) -> None:
+    """Replace both weights of a rendered service with ``shown_weight``, in place.
+
+    Consul has one weight for a passing service and one for a service in the warning state.
+    """
+    _show_in_meta(service, instance, shown_weight)
+    service["Weights"] = {"Passing": shown_weight, "Warning": shown_weight}
 
 
 def _show_in_meta(service: dict[str, Any], instance: Instance, shown_weight: int) -> None:

@@ -1,7 +1,7 @@
 """Caches, indexes and blocking-query topics that the Consul handlers share."""
 
 import copy
-from collections.abc import Hashable
+from collections.abc import Hashable, Iterable
 from functools import partial
 from typing import Final
 
@@ -19,6 +19,7 @@ from waypost._compat.consul.topics import (
     service_index,
     tags_digest,
 )
+from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.registry.reads.shared import SharedResponses, Version
 from waypost._server.registry.views.instance_index import InstanceIndex
@@ -119,11 +120,7 @@ class ConsulState:
 
         at_host = await self._hosts.find(name)
         catalog = self.reads.catalog
-        without_node = [
-            record
-            async for record in cooperatively(at_host)
-            if catalog.shows(record.instance.service)
-        ]
+        without_node = await _only_visible(catalog, at_host)
 
         if service_id:
             without_node = [record for record in without_node if record.instance.id == service_id]
@@ -220,6 +217,13 @@ class ConsulState:
         # Check access now, so that a denied request fails before it blocks.
         self.reads.locate(name)
         return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
+
+
+async def _only_visible(catalog: CatalogReader, records: Iterable[Record]) -> list[Record]:
+    """Return the records of the services that the client may see."""
+    return [
+        record async for record in cooperatively(records) if catalog.shows(record.instance.service)
+    ]
 
 
 def _host_without_node(record: Record) -> list[str]:

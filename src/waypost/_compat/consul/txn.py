@@ -126,6 +126,25 @@ def _needs_address(step: Any) -> bool:
     return _VERBS.get(step.verb) == "set" and not step.service.address
 
 
+def _catalog_operation(
+    step: NodeStep | ServiceStep | CheckStep, addresses: NodeAddresses, namespace: str
+) -> OnNode | OnService | OnCheck | str:
+    """Convert one entry of the request to a registry operation.
+
+    If the entry is invalid, return an error message instead.
+    """
+    try:
+        match step:
+            case NodeStep():
+                return _on_node(step, addresses)
+            case ServiceStep():
+                return _on_service(step, addresses, namespace)
+            case CheckStep():
+                return _on_check(step, addresses)
+    except (Invalid, ConsulError) as error:
+        return error.message
+
+
 def _on_node(step: NodeStep, addresses: NodeAddresses) -> OnNode:
     form = step.node
     verb, cas = _verb(step.verb, "Node", form.modifyindex)
@@ -334,17 +353,7 @@ def _operation_or_error(step: _Step, addresses: NodeAddresses, namespace: str) -
         return "No operation was specified. Set one of KV, Node, Service or Check."
     if isinstance(step, _Kv):
         return _key_operation(step, namespace)
-
-    try:
-        match step:
-            case NodeStep():
-                return _on_node(step, addresses)
-            case ServiceStep():
-                return _on_service(step, addresses, namespace)
-            case CheckStep():
-                return _on_check(step, addresses)
-    except (Invalid, ConsulError) as error:
-        return error.message
+    return _catalog_operation(step, addresses, namespace)
 
 
 def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:

@@ -103,6 +103,13 @@ async def recent_changes(
     return entries
 
 
+def all_as_added(views: dict[ServiceName, ApplicationView]) -> Iterator[DeltaEntry]:
+    """Yield every instance as added. Use this if the history is too short for a delta."""
+    for service, view in views.items():
+        for instance_id in view.instances:
+            yield DeltaEntry(service, instance_id, "ADDED")
+
+
 class NodeCaches:
     """The indexes, rendered applications and responses that all catalog views of a node share."""
 
@@ -188,11 +195,7 @@ class CatalogView:
         catalog = self._reads.catalog
         history = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
         if history is None:  # The history does not cover the whole window.
-            entries: Iterable[DeltaEntry] = (
-                DeltaEntry(service, instance_id, "ADDED")
-                for service, view in applications.items()
-                for instance_id in view.instances
-            )
+            entries: Iterable[DeltaEntry] = all_as_added(applications)
         else:
             entries = await recent_changes(history, applications, catalog.now_ms)
 
@@ -254,7 +257,11 @@ class CatalogView:
         Return None if no visible service has such an instance.
         """
         services = await _services_with(self._caches.by_id, instance_id)
-        services.sort(key=lambda service: not is_allowed(Deregister(service, instance_id)))
+
+        def rank(service: ServiceName) -> int:
+            return 0 if is_allowed(Deregister(service, instance_id)) else 1
+
+        services.sort(key=rank)
         for service in filter(self._lists, services):
             if encoded := self.instance(service, instance_id, form):
                 return encoded

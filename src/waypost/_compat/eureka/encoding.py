@@ -109,23 +109,7 @@ class _Posted(msgspec.Struct, frozen=True, gc=False):
 
 async def read_posted_instance(request: Request) -> InstanceInfo:
     """Read and parse the request's body, or raise ``Invalid`` or ``BodyTooLarge``."""
-    body = await _read_decompressed(request)
-    if not body.strip():
-        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
-
-    is_declared_xml = "xml" in request.headers.get("content-type", "").lower()
-    if is_declared_xml or body.lstrip().startswith(b"<"):
-        root, fields = parse(body)
-        if root != "instance":
-            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
-        return read_info(fields)
-
-    try:
-        return read_info(msgspec.json.decode(body, type=_Posted).instance)
-    except UNDECODABLE as error:
-        raise Invalid(
-            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
-        ) from None
+    return _parse_instance(request, await _read_decompressed(request))
 
 
 async def _read_decompressed(request: Request) -> bytes:
@@ -155,3 +139,22 @@ async def _read_decompressed(request: Request) -> bytes:
     if not unpacker.eof:
         raise Invalid("The gzip body is truncated.", field="body")
     return body
+
+
+def _parse_instance(request: Request, body: bytes) -> InstanceInfo:
+    if not body.strip():
+        raise Invalid("The body is empty. Send an instance as JSON or XML.", field="body")
+
+    is_declared_xml = "xml" in request.headers.get("content-type", "").lower()
+    if is_declared_xml or body.lstrip().startswith(b"<"):
+        root, fields = parse(body)
+        if root != "instance":
+            raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
+        return read_info(fields)
+
+    try:
+        return read_info(msgspec.json.decode(body, type=_Posted).instance)
+    except UNDECODABLE as error:
+        raise Invalid(
+            f'The body must have the form {{"instance": {{...}}}}: {str(error)[:200]}', field="body"
+        ) from None

@@ -72,6 +72,8 @@ _MY_CENTER_CLASS: Final = "com.netflix.appinfo.MyDataCenterInfo"
 
 # The values of the Java enum `DataCenterInfo.Name`.
 _DATA_CENTERS: Final = (DATA_CENTER, AMAZON, "Netflix")
+# The factor by which Eureka multiplies the lease duration that a client requests. See `ttl_ms_of`.
+_LEASE_FACTOR: Final = 2
 
 _INT_MAX: Final = 2**31 - 1  # Java's `int`, the type of Eureka's durations and country ids.
 _LONG_MAX: Final = 2**63 - 1  # Java's `long`, the type of Eureka's timestamps.
@@ -159,7 +161,7 @@ def ttl_ms_of(info: InstanceInfo) -> int:
     ``com.netflix.eureka.lease.Lease.isExpired``. Without the doubling, a client whose heartbeat
     interval equals its lease duration would expire between heartbeats.
     """
-    return 2 * 1000 * min(info.duration_s, _INT_MAX)
+    return _LEASE_FACTOR * 1000 * min(info.duration_s, _INT_MAX)
 
 
 # From a Waypost instance to InstanceInfo

@@ -36,6 +36,10 @@ _CLUSTER_SETTINGS: Final[_Fields] = {
     "metadata": {},
 }
 
+# The types of a namespace in Nacos.
+_GLOBAL_NAMESPACE: Final = 0
+_CUSTOM_NAMESPACE: Final = 2
+
 
 class AdminRoutes:
     """Describes the services and namespaces that the current principal may see."""
@@ -151,7 +155,7 @@ class AdminRoutes:
                 "namespaceShowName": name,
                 "namespaceDesc": "",
                 "configCount": counts[name],
-                "type": 0 if name == PUBLIC else 2,  # Nacos calls these "global" and "custom".
+                "type": _GLOBAL_NAMESPACE if name == PUBLIC else _CUSTOM_NAMESPACE,
             }
             for name in (PUBLIC, *sorted(custom_names))
         ]

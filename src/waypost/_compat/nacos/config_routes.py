@@ -276,7 +276,8 @@ class ConfigRoutes:
         ``tenant`` is Nacos's word for a namespace. It is shown as the client has sent it.
         """
         head = page_fields(len(matching), params.page_no, params.page_size)
-        parts = [msgspec.json.encode(head).removesuffix(b"}") + b',"pageItems":[']
+        open_object = msgspec.json.encode(head).removesuffix(b"}")
+        parts = [open_object + b',"pageItems":[']
         page = page_of(matching, params.page_no, params.page_size)
         async for config, pair in cooperatively(page):
             self._features.keys.note_read(pair.key, PRINCIPAL.get())

@@ -19,6 +19,8 @@ from waypost.errors import Invalid, Rejected
 
 # A key's flags store an index into this tuple, so add new formats at the end.
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
+_UNSUPPORTED_ADDITIONS: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
+_ANY_REVISION: Final = -1  # The expected revision that makes a `PutKey` unconditional.
 
 _CAS_FAILED: Final = (
     "The configuration has changed and no longer matches casMd5. Read it and publish again."
@@ -77,27 +79,34 @@ async def publish(features: Features, request: ConfigPublishRequest) -> None:
     key = key_of(request, PRINCIPAL.get())
     additions = request.addition_map or {}
     require(PutKey(key, b""))  # This only checks the permission.
-    for field in ("betaIps", "tag", "grayName", "encryptedDataKey"):
+    for field in _UNSUPPORTED_ADDITIONS:
         if additions.get(field):
             raise Invalid(
                 f"Waypost does not support gray releases or encryption. Omit {field}.",
                 field=field,
             )
 
-    revision = -1  # This makes the write unconditional.
+    revision = _ANY_REVISION
     if request.cas_md5:
-        reads = features.registry.view(PRINCIPAL.get())
-        await reads.barrier()
-        pair = reads.catalog.keys.find(key)
-        if pair is not None and request.cas_md5 != md5_of(pair):
-            raise Rejected(_CAS_FAILED)
-        revision = 0 if pair is None else pair.revision
+        revision = await _revision_with_md5(features, key, request.cas_md5)
 
     form = additions.get("type") or ""
     flags = _FORMATS.index(form) if form in _FORMATS else 0
     _, was_stored = await features.keys.put(PutKey(key, request.content.encode(), flags, revision))
     if not was_stored:
         raise Rejected(_CAS_FAILED)
+
+
+async def _revision_with_md5(features: Features, key: str, expected_md5: str) -> int:
+    """Return a key's revision, or 0 if it is absent. Raise ``Rejected`` if its MD5 differs."""
+    reads = features.registry.view(PRINCIPAL.get())
+    await reads.barrier()
+    pair = reads.catalog.keys.find(key)
+    if pair is None:
+        return 0
+    if expected_md5 != md5_of(pair):
+        raise Rejected(_CAS_FAILED)
+    return pair.revision
 
 
 async def remove(features: Features, config: ConfigId) -> None:

@@ -145,7 +145,10 @@ class HostFinder:
         """
         await self._node.barrier()
         record = self.find(name, host)
-        service = record.instance.service if record else self.service_of(name) or name.plain
+        if record:
+            service = record.instance.service
+        else:
+            service = self.service_of(name) or name.plain
         require(Deregister(service, id_of(name, host)))  # This only checks the permission.
         return record
 

@@ -155,7 +155,15 @@ def instance_of(name: NacosName, host: Host, service: ServiceName) -> Instance:
     if zone == DEFAULT_CLUSTER:
         zone = ""
     as_sent = Instance(
-        service, id_of(name, host), host.bare_ip, port, weight=weight, zone=zone, meta=meta
+        service=service,
+        id=id_of(name, host),
+        host=host.bare_ip,
+        port=port,
+        weight=weight,
+        zone=zone,
+        version="",
+        tags=(),
+        meta=meta,
     )
     instance = with_facts(as_sent)
 

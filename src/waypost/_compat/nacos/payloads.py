@@ -261,11 +261,16 @@ def _header_before(head: bytes, body_size: int) -> Header | None:
     Return None if ``head`` does not end with the protobuf tags for a body of ``body_size`` bytes.
     The caller must then parse the whole payload.
     """
-    # The protobuf tags that precede a JSON body of this size.
-    tags = protobuf.message(_BODY, protobuf.message(_VALUE, bytes(body_size)))[:-body_size]
+    tags = _body_tags(body_size)
     if not head.endswith(tags):
         return None
     return _read_metadata(FieldValues(head.removesuffix(tags), _FIELDS_MAX).octets(_METADATA))
+
+
+def _body_tags(size: int) -> bytes:
+    """Return the bytes that precede a JSON body of this size in a payload."""
+    field = protobuf.message(_BODY, protobuf.message(_VALUE, bytes(size)))
+    return field[:-size]
 
 
 def _read_metadata(metadata: bytes) -> Header:

@@ -42,10 +42,11 @@ from waypost._server.registry.node import Node
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
-from waypost.model import NO_PORT, Record, ServiceName, SessionId
+from waypost.model import NO_PORT, Instance, Record, ServiceName, SessionId
 from waypost.model._limits import TTL_MS_MAX, TTL_MS_MIN
 
 BATCH_MAX: Final = 2_000  # The hosts of a batch registration must fit in one write to the log.
+_NO_LEASE: Final = 0  # The `ttl_ms` of an instance that never expires.
 # The encoded record of a disabled host contains these bytes.
 _PACKED_DISABLED: Final = pack("nacos_disabled")
 
@@ -156,17 +157,11 @@ class Registrations:
                 name, host, service, self._finder.find(name, host), session
             )
 
-        catalog = self._node.catalog
-        own = catalog.sessions.find(session)
-        previous = [] if own is None else [record.instance for record in catalog.held(own)]
+        previous = self._instances_in_session(session)
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may still belong to
             # this client's earlier connection, whose session has gone silent.
-            previous += [
-                record.instance
-                async for record in cooperatively(catalog.records(service))
-                if has_silent_session(record) and record.instance.host == sender
-            ]
+            previous += await self._silent_instances_at(service, sender)
         for instance in previous:
             if instance.id not in new_ids and name_of(instance) == name:
                 commands.append(Deregister(instance.service, instance.id))
@@ -207,6 +202,21 @@ class Registrations:
         detach = Register(record.instance, "", record.health, record.why, record.cause)
         remove = Deregister(*key_of(record), record.instance.incarnation)
         await self._registry.write([detach, remove])
+
+    def _instances_in_session(self, session_id: SessionId) -> list[Instance]:
+        catalog = self._node.catalog
+        session = catalog.sessions.find(session_id)
+        if session is None:
+            return []
+        return [record.instance for record in catalog.held(session)]
+
+    async def _silent_instances_at(self, service: ServiceName, address: str) -> list[Instance]:
+        """Return a service's instances at an address whose sessions have gone silent."""
+        return [
+            record.instance
+            async for record in cooperatively(self._node.catalog.records(service))
+            if has_silent_session(record) and record.instance.host == address
+        ]
 
     async def _update_connected(self, name: NacosName, before: Record, host: Host) -> None:
         """Update a provider's weight, metadata and enabled flag, keeping its session."""
@@ -257,7 +267,7 @@ class Registrations:
             checks = None
             health, why, cause = health_of(host)
         else:
-            ttl_ms = 0  # The instance never expires.
+            ttl_ms = _NO_LEASE
             checks = self._checks.checks_from(sender, [_check_of(name, host)])
             # Ignore the health that the client reported, because the check determines it.
             health, why, cause = health_of(replace(host, healthy=True))

@@ -127,8 +127,7 @@ def sync(
         # If the URL specifies the wrong data layout, none of the source's entries can be parsed, so
         # no differences are found. Detect this case to avoid reporting that the registries are in
         # sync.
-        entries = (entry for service in source.services.values() for entry in service.values())
-        is_blind = bool(source.unreadable) and all(entry.source for entry in entries)
+        is_blind = bool(source.unreadable) and not _has_originals(source)
         if is_blind:
             _print_steps(steps, "No instances could be read from the source.")
         else:
@@ -140,6 +139,14 @@ def sync(
 
     asyncio.run(run_until_stopped(work, ready_file))
     return exits.OK
+
+
+def _has_originals(backend: Backend) -> bool:
+    """Return True if a registry has an instance that no sync has written."""
+    for entries in backend.services.values():
+        if any(not entry.source for entry in entries.values()):
+            return True
+    return False
 
 
 async def run_until_stopped(work: Sync, ready_file: Path | None) -> None:

@@ -10,7 +10,6 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from itertools import chain
 from typing import Final, cast
 
 from waypost._base.net.backoff import Backoff
@@ -367,9 +366,8 @@ class Sync:
         steps_by_service |= reconciler.steps((), now_s=DOUBT_S)
 
         steps: list[SyncStep] = []
-        for step in chain.from_iterable(steps_by_service.values()):
-            refusal = target.expected_refusal(step.copy) if step.copy else ""
-            steps.append(SyncStep("skip", step.entry, refusal) if refusal else step)
+        for service_steps in steps_by_service.values():
+            steps += [_unless_refusal_expected(step, target) for step in service_steps]
         return steps
 
     async def remove_copies(self, *, dry_run: bool = False) -> list[tuple[Backend, SyncStep]]:
@@ -465,3 +463,9 @@ class Sync:
     def _report_warnings(self, warnings: list[str]) -> None:
         # The caller may replace ``on_warnings`` at any time, so look it up for each call.
         self.on_warnings(warnings)
+
+
+def _unless_refusal_expected(step: SyncStep, target: Backend) -> SyncStep:
+    """Return a ``skip`` step if the target will probably reject the write, or else ``step``."""
+    refusal = target.expected_refusal(step.copy) if step.copy else ""
+    return SyncStep("skip", step.entry, refusal) if refusal else step

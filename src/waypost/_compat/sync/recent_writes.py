@@ -41,9 +41,15 @@ class _Write(msgspec.Struct, frozen=True, gc=False):
     # For an update that is often lost, the outdated copy that the target keeps showing.
     stuck_copy: BackendEntry | None = None
 
+    @property
+    def is_removal(self) -> bool:
+        return not self.step.is_put
+
     def has_taken_effect(self, present: BackendEntry | None) -> bool:
         """Return True if the target's ``present`` copy, or its absence, is the intended result."""
-        return present == self.step.entry if self.step.is_put else present is None
+        if self.is_removal:
+            return present is None
+        return present == self.step.entry
 
     def may_be_repeated(self, present: BackendEntry | None, now_s: float) -> bool:
         """Return True if the delay has ended, or if the stuck copy has changed."""
@@ -123,10 +129,10 @@ class RecentWrites:
         for key, write in self._writes.items():
             if write.refusal:
                 continue
-            if write.step.is_put:
-                copies[key] = write.step.entry
-            else:
+            if write.is_removal:
                 del copies[key]
+            else:
+                copies[key] = write.step.entry
 
     def unless_rejected(self, step: SyncStep, copies: Entries) -> SyncStep:
         """Return the step, or a substitute if the target has recently rejected the same write."""
@@ -134,7 +140,7 @@ class RecentWrites:
         if write is None or not write.refusal:
             return step
 
-        if not write.step.is_put:
+        if write.is_removal:
             return SyncStep("skip", step.entry, write.refusal)
 
         repeats_rejected_write = step.is_put and step.entry == write.step.entry

@@ -93,7 +93,8 @@ class Spellings:
         if name in self._current:
             self._former[name] = self._current.pop(name)
             if len(self._former) > FORMER_SPELLINGS_MAX:
-                del self._former[next(iter(self._former))]
+                oldest = next(iter(self._former))
+                del self._former[oldest]
 
 
 class BackendView(Protocol):
@@ -305,9 +306,7 @@ class Reconciler:
         then does it compare them, because the decision to remove an instance depends on how many
         instances have disappeared in total.
         """
-        names = set(changed) | self._outdated
-        names.update(name for name in self._waiting if self._is_due(name, now_s))
-        self._outdated = set()
+        names = self._take_due_services(changed, now_s)
         for name in names:
             self._read(name, now_s)
             yield None  # There is no result yet, but the caller may pause.
@@ -350,6 +349,14 @@ class Reconciler:
         for service in self._services.values():
             service.writes.clear()
             service.migration.discard_baselines()
+
+    def _take_due_services(self, changed: Iterable[ServiceName], now_s: float) -> set[ServiceName]:
+        """Return the services that must be compared now, and empty ``_outdated``."""
+        names = set(changed)
+        names.update(name for name in self._waiting if self._is_due(name, now_s))
+        names = names | self._outdated
+        self._outdated = set()
+        return names
 
     def _is_due(self, name: ServiceName, now_s: float) -> bool:
         service = self._services[name]

@@ -334,7 +334,8 @@ class AccessLogs(ReportReader):
         if not instance_id:
             return  # No known instance has the attempt's address.
 
-        if response.response_code.value:
+        has_response = response.response_code.value != 0
+        if has_response:
             self._count_open_stream(target, common, response)
         else:
             self._count_overdue(target, hash(common.start_time))
@@ -364,7 +365,8 @@ class AccessLogs(ReportReader):
             self.tally.attempts[*target, "", OVERDUE] += 1
             self._overdue[attempt] = None
             if len(self._overdue) > OVERDUE_MAX:
-                del self._overdue[next(iter(self._overdue))]
+                oldest = next(iter(self._overdue))
+                del self._overdue[oldest]
 
     def _count_call_without_target(self, common: Any) -> None:
         """Count a call that has found no instance. Envoy logs only its route, not its cluster."""

@@ -36,6 +36,10 @@ from waypost._compat.xds.options import XDS_PORT, XDS_TLS_PORT
 from waypost._server.pki.private_files import replace_private
 from waypost.model import validate_namespace
 
+# The languages whose gRPC library accepts several addresses in one target.
+_WITH_LISTS: Final = ("python", "node")
+# The languages whose gRPC library reads the certificates that a bootstrap file names.
+_WITH_CERTIFICATES: Final = ("python", "go")
 # How long a node may take to present its certificate. The check only produces a warning.
 _PROBE_S: Final = 2.0
 
@@ -79,7 +83,11 @@ _Address = tuple[str, int]
     f"$WAYPOST on port {XDS_TLS_PORT}.",
 )
 def xds_bootstrap(
-    servers: str, language: str | None, namespace: str, zone: str, folder: Path | None
+    servers: str,
+    language: str | None,
+    namespace: str,
+    zone: str,
+    folder: Path | None,
 ) -> int:
     """Print the xDS bootstrap file for a gRPC client.
 
@@ -95,7 +103,7 @@ def xds_bootstrap(
         namespace = validate_namespace(namespace)
 
     if folder is not None:
-        if language not in (None, "python", "go"):
+        if language not in (None, *_WITH_CERTIFICATES):
             raise click.UsageError(
                 f"The gRPC library for {language} cannot use --tls. Use {_AN_AGENT}."
             )
@@ -185,7 +193,7 @@ def _targets(addresses: list[_Address], language: str | None, *, has_tls: bool) 
     A combined target looks like ``ipv4:10.0.0.1:PORT,10.0.0.2:PORT``.
     """
     shown = [join_host_port(host, port) for host, port in addresses]
-    accepts_list = language in ("python", "node")
+    accepts_list = language in _WITH_LISTS
     if len(shown) == 1 or not (accepts_list and _can_combine(addresses, has_tls=has_tls)):
         return shown
     first_host, _ = addresses[0]

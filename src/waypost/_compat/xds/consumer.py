@@ -64,7 +64,9 @@ class XdsConsumer:
         """Apply the changes to the stream's subscriptions. ``name`` is the client's own name."""
         self._name = name[:CONSUMER_CHARS_MAX]
         endpoints = self._stream.endpoints
-        if endpoints is not None and (changes := endpoints.index.take_changes()):
+        if endpoints is None:
+            return
+        if changes := endpoints.index.take_changes():
             self._apply(changes)
 
     def reauthorize(self) -> None:

@@ -165,13 +165,19 @@ class Front:
         try:
             newcomer.count_as_unauthenticated()
         except Overloaded:
-            for client in self._clients.values():  # Oldest first.
-                if client.is_idle and client.client_info.usage is newcomer.usage:
-                    client.abort()
-                    client.client_info.leave()
-                    newcomer.count_as_unauthenticated()
-                    return
-            raise
+            oldest = self._oldest_idle_beside(newcomer)
+            if oldest is None:
+                raise
+            oldest.abort()
+            oldest.client_info.leave()
+            newcomer.count_as_unauthenticated()
+
+    def _oldest_idle_beside(self, newcomer: ClientInfo) -> FrontClient | None:
+        """Return the oldest idle client that counts toward the same limit as ``newcomer``."""
+        for client in self._clients.values():
+            if client.is_idle and client.client_info.usage is newcomer.usage:
+                return client
+        return None
 
     def verify_again(self) -> None:
         """Disconnect all clients that authenticated with a certificate.

@@ -178,7 +178,9 @@ def _referred_as(kind: Kind, requested: str, namespace: str) -> str:
     """
     is_for_envoy = variant_of(requested) != GRPC
     if kind == RDS and is_for_envoy:
-        return service_of(short_resource(full_resource(requested, namespace), namespace))
+        full_name = full_resource(requested, namespace)
+        short_name = short_resource(full_name, namespace)
+        return service_of(short_name)
     return service_of(requested)
 
 

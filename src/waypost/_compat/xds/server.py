@@ -357,7 +357,8 @@ class XdsServer:
 
         Their clients would otherwise miss the changes that the other nodes commit.
         """
-        if not self._node.is_cut_off:
+        has_quorum = not self._node.is_cut_off
+        if has_quorum:
             self._next_dismissal_ns = 0
             return
 

@@ -85,8 +85,7 @@ class XdsStream[SubscriptionT: Subscription[Any]](ABC):
         clusters = self._subscriptions.get(CDS)
         if clusters:
             self._repeat_endpoints(clusters)
-            if clusters.is_idle:  # The client has acknowledged all clusters.
-                clusters.cluster_order.delays_routes = False
+            self._release_routes(clusters)
 
         for kind in IN_ORDER:
             subscription = self._subscriptions.get(kind)
@@ -137,6 +136,11 @@ class XdsStream[SubscriptionT: Subscription[Any]](ABC):
         may_subscribe_later = endpoints is None and not clusters.is_idle
         if not may_subscribe_later:
             replaced.clear()
+
+    def _release_routes(self, clusters: SubscriptionT) -> None:
+        """Stop delaying the routes once the client has acknowledged all clusters."""
+        if clusters.is_idle:
+            clusters.cluster_order.delays_routes = False
 
     def _remove_retired(self, clusters: SubscriptionT) -> None:
         """Schedule the removal of the retired clusters, once the routes have been acknowledged."""

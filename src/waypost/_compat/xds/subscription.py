@@ -374,15 +374,19 @@ class Subscription[Sent]:
         self.dirty.refill()
         self.receipts.note_looked_up(name)
 
-        if name in self.names and name not in self.index:
-            # Parse a new name, so that `touch` finds it when its service changes.
-            self.index.add(name, service_of(full_resource(name, finder.namespace)))
+        if name in self.names:
+            self._add_to_index(finder, name)
         if self.wants_all_clusters:
             self._add_further_clusters(finder, name)
 
         if name in self.names or (self.covers(name) and finder.lists(name)):
             return finder.find(self.kind, name)
         return None
+
+    def _add_to_index(self, finder: ResourceFinder, name: str) -> None:
+        """Parse a name if it is new, so that ``touch`` finds it when its service changes."""
+        if name not in self.index:
+            self.index.add(name, service_of(full_resource(name, finder.namespace)))
 
     def _add_further_clusters(self, finder: ResourceFinder, name: str) -> None:
         """Mark a service's other clusters, such as ``orders:h2`` for ``orders``, as dirty."""

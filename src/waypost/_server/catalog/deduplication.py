@@ -205,6 +205,10 @@ def _find_write(window: Window, seq: int) -> SavedWrite | None:
     return SavedWrite(cast("Revision", window[start + _REVISION]), window[start + _OUTCOME])
 
 
+def _is_full(window: Window) -> bool:
+    return len(window) == _FULL
+
+
 def _oldest_seq(window: Window) -> int:
     return cast("int", window[_SEQ])
 
@@ -352,7 +356,7 @@ class Origins:
             saved = _find_write(window, seq)
             if saved is not None:
                 return self._answer_duplicate(index, write, origin, saved)
-            if len(window) == _FULL and seq < _oldest_seq(window):
+            if _is_full(window) and seq < _oldest_seq(window):
                 return _too_old(origin, write), None  # The write may already have been applied.
 
         # The write is new. Give its client a new window, at the end of ``_windows``.

@@ -203,10 +203,10 @@ def _refusal_of_registry_limits(
     for operation in measured_writes:
         if isinstance(operation, OnNode) and operation.entry.name not in catalog.nodes.entries:
             nodes += 1
-        if isinstance(operation, OnCheck) and not catalog.check_on(
-            operation.node, operation.check.id
-        ):
-            checks += 1
+        if isinstance(operation, OnCheck):
+            existing = catalog.check_on(operation.node, operation.check.id)
+            if not existing:
+                checks += 1
 
     # ``fair_room`` lets a tenant hold no more than it leaves free for the others.
     if checks > 0:

@@ -67,6 +67,10 @@ RETRY_S: Final = 0.2  # Between requests to a peer. A longer wait would slow the
 # How often a node logs that it is still waiting for its peers. A normal bootstrap finishes sooner,
 # so it produces no warning.
 _LOG_EVERY_S: Final = 5.0
+_WAITING_WITHOUT_DETAILS: Final = (
+    "It is waiting for other nodes. To see which ones, run 'waypost status --secret-file FILE' or "
+    "read its log."
+)
 
 
 class NewNode(msgspec.Struct, frozen=True, kw_only=True):
@@ -198,6 +202,9 @@ class _ClusterSearch:
     def _known_names(self) -> set[str]:
         return {self.node.name, *self._without_cluster}
 
+    def _address_of(self, name: str) -> str:
+        return self.node.members.get(name, "")
+
     def _take_response(self, response: BootstrapResponse, key: bytes, address: str) -> None:
         """Join the peer's cluster, or record that the peer at ``address`` has none."""
         if self.outcome.done():
@@ -209,7 +216,10 @@ class _ClusterSearch:
         if not self.node.members:  # With --join, this node only waits for an existing cluster.
             return
 
-        if response.name == self.node.name or self.node.members.get(response.name) != address:
+        is_expected_peer = (
+            response.name != self.node.name and self._address_of(response.name) == address
+        )
+        if not is_expected_peer:
             self._problems[address] = (
                 f"The node at this address is named {response.name!r}. Check the names in "
                 "--cluster."
@@ -292,13 +302,11 @@ class _ClusterSearch:
     def respond(self, transport: asyncio.BaseTransport, kind: int, body: bytes) -> bytes:
         """Return the response to a peer's bootstrap request, and reject all other requests."""
         if kind != BOOTSTRAP:
-            if self._may_see_peers(kind, body):
-                why = self.waiting_message
-            else:
-                why = (
-                    "It is waiting for other nodes. To see which ones, run 'waypost status "
-                    "--secret-file FILE' or read its log."
-                )
+            why = (
+                self.waiting_message
+                if self._may_see_peers(kind, body)
+                else _WAITING_WITHOUT_DETAILS
+            )
             raise Unavailable(f"This node has no cluster yet. {why}")
         require_secret(peer_credentials(transport), self.keys.fingerprint)
         return peer_frames.encode(self._response_to(peer_frames.decode_bootstrap_request(body)))
@@ -326,16 +334,7 @@ class _ClusterSearch:
         outcome = self.outcome
         has_cluster = outcome.done() and not outcome.cancelled() and outcome.exception() is None
         if has_cluster:
-            result = outcome.result()
-            return BootstrapResponse(
-                PEER_VERSION,
-                node.nid,
-                node.name,
-                cluster=result.cluster,
-                epoch=encode_epoch(result.epoch),
-                released=result.released,
-                bootstraps_secured=result.bootstraps_secured,
-            )
+            return _response_for(node.nid, node.name, outcome.result())
         return BootstrapResponse(
             PEER_VERSION,
             node.nid,
@@ -343,6 +342,19 @@ class _ClusterSearch:
             max_cluster_version=NEWEST,
             bootstraps_secured=node.must_be_secured,
         )
+
+
+def _response_for(nid: int, name: str, cluster: BootstrapResult) -> BootstrapResponse:
+    epoch = encode_epoch(cluster.epoch)
+    return BootstrapResponse(
+        version=PEER_VERSION,
+        nid=nid,
+        name=name,
+        cluster=cluster.cluster,
+        epoch=epoch,
+        released=cluster.released,
+        bootstraps_secured=cluster.bootstraps_secured,
+    )
 
 
 async def send_request(

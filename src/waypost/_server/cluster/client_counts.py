@@ -111,7 +111,8 @@ class ClientRebalance:
 
         is_quiet = now_ns - self._quiet_since_ns >= QUIET_NS
         is_under_way = self._pace > 0
-        if not is_quiet or surplus <= 0 or not (is_under_way or is_uneven):
+        should_move = is_under_way or is_uneven
+        if not is_quiet or surplus <= 0 or not should_move:
             self._pace = 0
             return []
 
@@ -138,8 +139,10 @@ class ClientRebalance:
         A peer that clients cannot reach stays empty. Always picking the emptiest peer would
         therefore keep the clients from moving to any other peer.
         """
-        bounds = list(accumulate(max(0.0, share - count) for count in peers.values()))
-        return list(peers)[bisect(bounds, self._random() * bounds[-1])]
+        lacking = [max(0.0, share - count) for count in peers.values()]
+        bounds = list(accumulate(lacking))
+        drawn = self._random() * bounds[-1]
+        return list(peers)[bisect(bounds, drawn)]
 
 
 class ReadyLearner(NamedTuple):
@@ -245,7 +248,9 @@ class ClientCounts:
 
         near = list[PeerHello]()
         for hello in (self._me, *self._peers.present):
-            is_near = hello is self._me or round_trips_ns.get(hello.nid, math.inf) < NEAR_NS
+            round_trip_ns = round_trips_ns.get(hello.nid)
+            has_short_round_trip = round_trip_ns is not None and round_trip_ns < NEAR_NS
+            is_near = hello is self._me or has_short_round_trip
             if is_near and hello.nid not in members:
                 near.append(hello)
         return self._learners.offered(near, self._clock())

@@ -63,6 +63,8 @@ class ClusterStatus:
             for nid, peer in (members | learners).items()
         ]
         for hello, silent_ns in self._lost_learners():
+            silent_ms = max(1, silent_ns // 1_000_000)
+            admitted_by = self._trusted_nodes.admitted_by(hello.nid)
             views.append(
                 MemberView(
                     hello.name,
@@ -71,8 +73,8 @@ class ClusterStatus:
                     role="away",
                     votes=False,
                     held=0,
-                    last_contact_ms=max(1, silent_ns // 1_000_000),
-                    admitted_by=self._trusted_nodes.admitted_by(hello.nid),
+                    last_contact_ms=silent_ms,
+                    admitted_by=admitted_by,
                 )
             )
 

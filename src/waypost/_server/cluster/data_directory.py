@@ -53,6 +53,7 @@ _FOLDER_FILES: Final = {
     AUDIT: ("*.jsonl",),
     f"{AUDIT}/access": ("*.jsonl",),
 }
+_NO_FILE_TYPE: Final = 0  # A file mode that is neither a directory nor a regular file.
 
 # The errors of a link that leads nowhere. Any other error of `stat` may pass by itself.
 _BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMETOOLONG
@@ -227,14 +228,14 @@ def _check(root: Path, path: Path, *, is_folder: bool) -> None:
     except FileNotFoundError:
         if not path.is_symlink():
             return  # A node that is still running here has deleted the file.
-        mode = 0  # The link is broken, so it has no file type.
+        mode = _NO_FILE_TYPE  # The link is broken.
     except OSError as error:
         if error.errno not in _BAD_LINK_ERRORS:
             raise StorageFailed(
                 f"Cannot examine {path} ({error.strerror}). Check the disk and the free memory, "
                 "and restart the node."
             ) from error
-        mode = 0
+        mode = _NO_FILE_TYPE
 
     has_right_type = stat.S_ISDIR(mode) if is_folder else stat.S_ISREG(mode)
     if not has_right_type:

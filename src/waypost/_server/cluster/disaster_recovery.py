@@ -217,7 +217,8 @@ def _log_position(inspection: Inspection) -> tuple[int, Ballot, Index]:
     """Return the epoch number and the end of the log, which sort the newest log last."""
     boot = inspection.boot
     number = 0 if boot.epoch is None else boot.epoch.number
-    return number, *end_of_log(boot)
+    ballot, last = end_of_log(boot)
+    return number, ballot, last
 
 
 def _newest_epoch_number(inspection: Inspection) -> int:

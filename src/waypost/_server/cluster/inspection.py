@@ -8,6 +8,7 @@ those are committed.
 
 import fnmatch
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
@@ -123,8 +124,7 @@ def inspect_directory(path: Path) -> Inspection:
 
     head = _newest_head(disk, logs)
     reports, snapshot_file, newest = _examine_snapshots(disk, snaps)
-    writer = head or newest  # Each has the ids of the cluster and the node that wrote it.
-    cluster, node = (0, 0) if writer is None else (writer.cluster, writer.node)
+    cluster, node = _cluster_and_node_ids(head, newest)
     damage = [report.damage for report in reports if report.damage]
     boot, notes = _read_log(disk, cluster, node, newest)
     log_bytes = sum(map(disk.bytes_of, logs))
@@ -154,7 +154,7 @@ def inspect_directory(path: Path) -> Inspection:
         log_bytes=log_bytes,
         first=boot.snap.index + 1,
         last=last,
-        last_ballot=f"{last_ballot.epoch}.{last_ballot.round}.{last_ballot.node:x}",
+        last_ballot=ballot_text(last_ballot),
         commit=boot.hard.commit,
         unreadable=list(boot.faulty),
         is_suspect=boot.suspect,
@@ -175,6 +175,10 @@ def end_of_log(boot: Boot) -> tuple[Ballot, Index]:
 def is_alone(epoch: Epoch | None) -> bool:
     """Return True if the node has no peers, in which case its whole log is committed."""
     return epoch is None or len(epoch.members) == 1
+
+
+def ballot_text(ballot: Ballot) -> str:
+    return f"{ballot.epoch}.{ballot.round}.{ballot.node:x}"
 
 
 def catalog_at(disk: ReadOnlyDisk, file: str, boot: Boot, upto: Index) -> Catalog:
@@ -245,16 +249,27 @@ def _newest_head(disk: ReadOnlyDisk, logs: list[str]) -> SegmentHead | None:
     return None
 
 
-def _examine_snapshots(
-    disk: ReadOnlyDisk, names: list[str]
-) -> tuple[list[SnapshotFile], str, SnapshotInfo | None]:
+def _cluster_and_node_ids(head: SegmentHead | None, newest: SnapshotInfo | None) -> tuple[int, int]:
+    """Return the ids of the cluster and the node that wrote the files, or zeros if unknown."""
+    if head is not None:
+        return head.cluster, head.node
+    return (0, 0) if newest is None else (newest.cluster, newest.node)
+
+
+class _Snapshots(NamedTuple):
+    reports: list[SnapshotFile]
+    newest_file: str  # The name of the newest intact file, or "" if there is none.
+    newest: SnapshotInfo | None
+
+
+def _examine_snapshots(disk: ReadOnlyDisk, names: list[str]) -> _Snapshots:
     """Return the reports, newest first, and the name and metadata of the newest intact file."""
     examined = [_examine_snapshot(disk, name) for name in sorted(names, reverse=True)]
     reports = [report for report, _ in examined]
     for report, info in examined:
         if info is not None:
-            return reports, report.file, info
-    return reports, "", None
+            return _Snapshots(reports, report.file, info)
+    return _Snapshots(reports, newest_file="", newest=None)
 
 
 def _examine_snapshot(disk: ReadOnlyDisk, name: str) -> tuple[SnapshotFile, SnapshotInfo | None]:

@@ -128,12 +128,13 @@ class Leadership:
         Return True once ``is_done`` holds or this node no longer leads, and False on a timeout.
         """
 
+        def may_stop() -> bool:
+            return is_done() or not self.leads()
+
         until_ns = self._clock() + int(TRANSFER_STEP_S * 1e9)
         while self._clock() < until_ns:
             self._engine.transfer(to)
-            if await poll_until(
-                lambda: is_done() or not self.leads(), TRANSFER_AGAIN_S, self._clock
-            ):
+            if await poll_until(may_stop, TRANSFER_AGAIN_S, self._clock):
                 return True
         return False
 

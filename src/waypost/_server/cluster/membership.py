@@ -57,6 +57,9 @@ PREFLIGHT_S: Final = 12.0
 
 _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 
+# The key in an epoch's settings that has the id of the etcd cluster.
+_ETCD_CLUSTER_ID: Final = ETCD
+
 JOIN_AGAIN_S: Final = 0.5  # Keeps a joining node from flooding the leader with requests.
 
 # How often the leader looks for members that have moved. Until then, clients get old addresses.
@@ -107,9 +110,7 @@ class Membership:
         """Handle a local client's membership request, forwarding it to the leader if necessary."""
         if request.operation != "status":
             self._require_disk()
-            await poll_until(
-                lambda: self._engine.member_status.leader != NO_NODE, LEADERLESS_S, self._clock
-            )
+            await poll_until(self._knows_leader, LEADERLESS_S, self._clock)
 
         leader = self._engine.member_status.leader
         if leader == self._me.nid:
@@ -126,6 +127,9 @@ class Membership:
         within_s = CHANGE_S + ELECTION_S + (PREFLIGHT_S if request.engine == ETCD else 0)
         body = await self._calls.call(leader, CLUSTER, wire.encode(request), within_s)
         return admin_wire.decode_cluster_state(body)
+
+    def _knows_leader(self) -> bool:
+        return self._engine.member_status.leader != NO_NODE
 
     def _require_disk(self) -> None:
         if not self._me.has_disk:
@@ -320,7 +324,7 @@ class Membership:
                 "endpoints that refer to the same cluster on every node.",
                 field="etcd",
             )
-        return {**settings, ETCD: ids[0]}  # The setting has the same name as the engine.
+        return {**settings, _ETCD_CLUSTER_ID: ids[0]}
 
     async def _handle_preflight(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         self._require_disk()

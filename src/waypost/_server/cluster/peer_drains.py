@@ -62,8 +62,9 @@ class PeerDrains:
         within_s = deadline_ms / 1000 + RESPONSE_TIMEOUT_S
         connected = list(self._peers.present)
 
-        absent = self._serving() - {self._node.name} - {hello.name for hello in connected}
-        unreached = {name for name in absent if self._silent_ns(name) < MISSING_NS}
+        connected_names = {hello.name for hello in connected}
+        absent = self._serving() - {self._node.name} - connected_names
+        unreached = self._recently_heard(absent)
 
         async def count_at(peer: PeerHello) -> Confirmations:
             """Return the counts of a peer's watchers, and add to ``unreached``."""
@@ -86,9 +87,16 @@ class PeerDrains:
             unreached=tuple(sorted(unreached)),
         )
 
-    def _silent_ns(self, name: str) -> int:
-        # This node cannot know whether the other was silent before this node started.
-        return self._node.clock() - max(self._started_ns, self._last_contact_ns(name))
+    def _recently_heard(self, names: set[str]) -> set[str]:
+        """Return those of the named nodes that have been silent for less than ``MISSING_NS``."""
+        recent_ns = self._node.clock() - MISSING_NS
+        recent = set[str]()
+        for name in names:
+            # This node cannot know whether the other was silent before this node started.
+            silent_since_ns = max(self._started_ns, self._last_contact_ns(name))
+            if silent_since_ns > recent_ns:
+                recent.add(name)
+        return recent
 
     async def _handle_seen(self, src: int, body: bytes) -> bytes:  # noqa: ARG002
         """Answer a peer's ``all_seen`` with the watchers' counts and the connected nodes' names."""

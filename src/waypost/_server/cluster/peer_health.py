@@ -208,11 +208,11 @@ class PeerHealth:
 
     def introduced(self) -> dict[int, Peer]:
         """Return the learners that the other members have reported to this node."""
-        return {
-            nid: Peer(name, address)
-            for _, report in self._reports.values()
-            for nid, (name, address) in report.learners.items()
-        }
+        learners = dict[int, Peer]()
+        for _, report in self._reports.values():
+            for nid, (name, address) in report.learners.items():
+                learners[nid] = Peer(name, address)
+        return learners
 
     async def _take_report(self, src: int, body: bytes) -> bytes:
         report = _decode_report(body)
@@ -265,11 +265,11 @@ class PeerHealth:
 
     def _update_targets(self, now_ns: int) -> None:
         """Give each lagging node an index to reach, which stays the same until it is reached."""
-        applied = (report.applied for _, report in self._reports.values())
-        newest = max((self._engine.member_status.commit, *applied))  # It is known to be committed.
+        positions = self._positions()
+        newest = self._newest()
 
         targets = dict[int, _Target]()
-        for nid, index in self._positions().items():
+        for nid, index in positions.items():
             if index >= newest:
                 continue
             target = self._targets.get(nid)
@@ -282,6 +282,11 @@ class PeerHealth:
         before_ns = self._connected_ns.get(nid, now_ns)
         is_up = self._peers.is_up(nid)
         return max(before_ns, self._peers.last_contact_ns(nid)) if is_up else before_ns
+
+    def _newest(self) -> int:
+        """Return the highest index that is known to be committed."""
+        applied = (report.applied for _, report in self._reports.values())
+        return max((self._engine.member_status.commit, *applied))
 
     def reported_positions(self) -> dict[int, int]:
         """Return the index up to which each member has recently reported to have the log."""

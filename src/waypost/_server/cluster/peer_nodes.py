@@ -228,7 +228,9 @@ class Cluster:
     def serving(self) -> set[str]:
         """The names of the nodes that may have clients, including the unreachable ones."""
         introduced_learners = {peer.name for peer in self._health.introduced().values()}
-        return self._engine.serving | self._client_counts.serving_learners() | introduced_learners
+        members = self._engine.serving
+        ready_learners = self._client_counts.serving_learners()
+        return members | ready_learners | introduced_learners
 
     def learner_addresses(self) -> tuple[str, ...]:
         return self._client_counts.learner_addresses(self._health.round_trips.shortest_ns)

@@ -91,12 +91,7 @@ def restore(
     disk = ReadOnlyDisk(snapshot.parent)
     saved_info = read_snapshot_info(disk, snapshot.name)
     catalog = load(chunks_of(disk, snapshot.name))
-
-    # The restored node takes over all sessions. It restarts their leases when it starts, so clients
-    # have time to reconnect.
-    for session in list(catalog.sessions):
-        catalog.sessions.put(msgspec.structs.replace(session, node=name))
-
+    _adopt_sessions(catalog, name)
     updated_applications = _update_applications(catalog, newer_records)
 
     saved_fingerprint = catalog.trust.fingerprint
@@ -165,6 +160,15 @@ def _validate_paths(snapshot: Path, data_dir: Path) -> None:
             f"The file {snapshot} does not exist. Pass a file created by 'waypost snapshot save'.",
             field="file",
         )
+
+
+def _adopt_sessions(catalog: Catalog, name: str) -> None:
+    """Assign all sessions to the restored node.
+
+    When the node starts, it restarts the lease of each session, so clients have time to reconnect.
+    """
+    for session in list(catalog.sessions):
+        catalog.sessions.put(msgspec.structs.replace(session, node=name))
 
 
 def _update_applications(catalog: Catalog, newer_records: _NewerRecords) -> list[str]:

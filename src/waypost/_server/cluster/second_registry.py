@@ -119,10 +119,11 @@ class ClaimGuard:
         """Return the handler for the claims that a running node receives."""
 
         def handle(transport: asyncio.BaseTransport, body: bytes) -> None:
-            if self._identity.claimed_by or not self._is_for_this_node(body):
-                return
-            has_had_peers = node.engine.status.epoch > 1 or node.peers.builds()
-            if has_had_peers:
+            if (
+                self._identity.claimed_by
+                or not self._is_for_this_node(body)
+                or _has_had_peers(node)
+            ):
                 return
 
             proof = peer_credentials(transport).fingerprint
@@ -179,6 +180,11 @@ def is_implicit(identity: DirectoryIdentity) -> bool:
         return False
     # --cluster gives every member an address. Without the option, the only member has none.
     return not any(peer.address for peer in epoch.members.values())
+
+
+def _has_had_peers(node: Node) -> bool:
+    """Return True if the node has left its first epoch, or if a peer is connected now."""
+    return node.engine.status.epoch > 1 or bool(node.peers.builds())
 
 
 def _sender(transport: asyncio.BaseTransport) -> str:

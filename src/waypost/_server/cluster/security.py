@@ -97,7 +97,7 @@ class ClusterSecurity:
 
         peers_without_secret = dict[int, str]()
         for nid, name in (self._other_members() | self._learners()).items():
-            if not await self._call_stage(nid, name, secret.fingerprint, text=""):
+            if not await self._peer_has_secret(nid, name, secret):
                 peers_without_secret[nid] = name
 
         if peers_without_secret and (existing_secret or not may_send):
@@ -149,11 +149,12 @@ class ClusterSecurity:
 
         # Only this node and the recipients stay trusted. Each is identified by its public key.
         trust = self._node.catalog.trust
+        own_key = self._secrets.key_hash
         recipient_keys = [trust.key_of(nid, epoch.members) for nid in recipients]
         command = RotateSecret(
             fingerprint=secret.fingerprint,
             previous=previous,
-            node_keys=(self._secrets.key_hash, *recipient_keys),
+            node_keys=(own_key, *recipient_keys),
             epoch=epoch.number,
         )
         await self._commit_secret(command)
@@ -239,12 +240,16 @@ class ClusterSecurity:
         """Stage a secret on this node and on ``nodes``, which has the peers' names by id."""
         await self._secrets.stage(secret)
         for nid, name in nodes.items():
-            await self._call_stage(nid, name, secret.fingerprint, secret.text)
+            await self._call_stage(nid, name, [secret.fingerprint, secret.text])
 
-    async def _call_stage(self, nid: int, name: str, fingerprint: str, text: str) -> bool:
-        """Return whether a peer uses or has staged a secret. An empty ``text`` only asks that."""
+    async def _peer_has_secret(self, nid: int, name: str, secret: ClusterSecret) -> bool:
+        """Ask a peer whether it uses or has staged a secret. Only the fingerprint is sent."""
+        no_text = ""
+        return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
+
+    async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
         try:
-            return bool(await self._calls.call(nid, STAGE, encode([fingerprint, text])))
+            return await self._calls.call(nid, STAGE, encode(request))
         except Unavailable as error:
             raise Rejected(
                 f"Node {name} cannot receive the secret. {error.message} Every member must be up "

@@ -95,7 +95,8 @@ class SiteUpdater:
     async def _add_removals(self, target: Updates, *, snapshot: Updates) -> None:
         """Add a removal to ``target`` for each instance of the replica that a snapshot lacks."""
         async for name, service in cooperatively(self._site.catalog.services.by_name.items()):
-            for instance_id in service.rows.keys() - snapshot.get(name, {}).keys():
+            removed = service.rows.keys() - snapshot.get(name, {}).keys()
+            for instance_id in removed:
                 target.setdefault(name, {})[instance_id] = None
 
     async def _move_unconfirmed(self, target: Updates, *, snapshot: Updates) -> None:
@@ -171,7 +172,8 @@ class SiteUpdater:
         # This record is newer than a held update of the same instance.
         self._held.get(instance.service, {}).pop(instance.id, None)
 
-        if not is_gone and is_awaited(record):
+        is_unconfirmed = not is_gone and is_awaited(record)
+        if is_unconfirmed:
             self._unconfirmed.add((instance.service, instance.id))
         elif self._unconfirmed:
             self._unconfirmed.discard((instance.service, instance.id))

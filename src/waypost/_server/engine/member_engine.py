@@ -29,6 +29,8 @@ FRESHNESS_CACHE_NS: Final = 1_000_000
 # The part of the last log segment that is kept free of new entries while the disk is full. It holds
 # the headers of an entry, and the votes and commit records that may follow it.
 RESERVE_MARGIN_BYTES: Final = 64 << 10
+# The role that every node reports when the log is stored in etcd, where there is no leader.
+_ROLE_WITHOUT_LEADER: Final = "member"
 
 
 class MemberEngine:
@@ -130,7 +132,7 @@ class MemberEngine:
 
         return EngineStatus(
             engine=epoch.engine,
-            role=status.role if external is None else "member",  # An external log has no leader.
+            role=status.role if external is None else _ROLE_WITHOUT_LEADER,
             leader=leader.name if leader else "",
             epoch=epoch.number,
             durable=self._storage is not None or external is not None,

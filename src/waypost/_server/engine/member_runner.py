@@ -320,7 +320,9 @@ class MemberRunner:
         if self.driver.is_loading or self.is_stopping:
             return
 
-        if self.peers is None or not self.peers.is_receiving_snapshot:
+        peers = self.peers
+        is_receiving_snapshot = peers is not None and peers.is_receiving_snapshot
+        if not is_receiving_snapshot:
             self.snapshots.begin()
 
     # The driver's Environment interface: results and failures
@@ -412,14 +414,15 @@ def _log_status_change(before: MemberStatus, now: MemberStatus, *, is_external: 
     epoch = now.epoch
     if before.leader != now.leader or before.epoch.number != epoch.number:
         write = log.info
-        leader = epoch.members.get(now.leader)
-        if is_external:
-            summary = "all nodes write directly"
-        else:
-            summary = f"the leader is {leader.name}" if leader else "there is no leader"
+        summary = "all nodes write directly" if is_external else _describe_leader(now)
     elif before.role != now.role:
         write = log.debug
         summary = f"this node's role is {now.role}"
     else:
         return
     write("In epoch %d (%s), round %d, %s.", epoch.number, epoch.engine, now.ballot.round, summary)
+
+
+def _describe_leader(status: MemberStatus) -> str:
+    leader = status.epoch.members.get(status.leader)
+    return f"the leader is {leader.name}" if leader else "there is no leader"

@@ -264,10 +264,9 @@ def _credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
         )
 
     try:
-        ca, key, cert = (
-            read_user_file(path).encode() if path else None
-            for path in (settings.ca, settings.key, settings.cert)
-        )
+        ca = _read_optional(settings.ca)
+        key = _read_optional(settings.key)
+        cert = _read_optional(settings.cert)
     except OSError as error:
         raise Invalid(
             f"Cannot read the etcd TLS file {error.filename}: {error}", field="etcd"
@@ -294,3 +293,7 @@ def _credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
             field="etcd",
         ) from None
     return grpc.ssl_channel_credentials(ca, key, cert)
+
+
+def _read_optional(path: str) -> bytes | None:
+    return read_user_file(path).encode() if path else None

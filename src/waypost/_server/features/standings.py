@@ -155,13 +155,15 @@ class Standings:
         retired = program.retired.get(confirmation.machine)
         return retired is not None and retired.version == confirmation.version
 
-    def _stopped_programs(self) -> Iterator[NodeProblem]:
-        # Forget the programs that no longer ask, or that are no longer retired.
+    def _forget_ended(self) -> None:
+        """Forget the programs that no longer ask, or that are no longer retired."""
         since_ns = self._node.clock() - REPORTED_NS
         for key, stop in list(self._stops.items()):
             if stop.at_ns < since_ns or not self._is_retired(stop.confirmation):
                 del self._stops[key]
 
+    def _stopped_programs(self) -> Iterator[NodeProblem]:
+        self._forget_ended()
         if self._node.is_cut_off:
             return
 

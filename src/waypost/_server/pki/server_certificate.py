@@ -144,9 +144,11 @@ class UsersFiles:
                 "that starts with '-----BEGIN CERTIFICATE-----'.",
                 field="tls-cert",
             ) from None
-        begins_s = first.not_valid_before_utc.timestamp()
-        ends_s = first.not_valid_after_utc.timestamp()
-        return ServedCertificate(key, chain, frozenset(), begins_s, ends_s)
+        begins = first.not_valid_before_utc
+        ends = first.not_valid_after_utc
+        return ServedCertificate(
+            key, chain, names=frozenset(), begins_s=begins.timestamp(), ends_s=ends.timestamp()
+        )
 
 
 class ServerCertificate:
@@ -166,11 +168,7 @@ class ServerCertificate:
 
     def current(self) -> ServedCertificate:
         """Return the certificate for new connections, after checking for a newer one if due."""
-        now_s = self._now()
-        # The difference is negative if the clock was set back.
-        if not 0 <= now_s - self._refreshed_s < _REFRESH_INTERVAL_S:
-            self._refreshed_s = now_s
-            self._take_newest(self._current)
+        self._refresh()
         return self._current
 
     def context(
@@ -217,6 +215,14 @@ class ServerCertificate:
 
         severity: Severity = "warning" if left_s > 0 else "error"
         return [NodeProblem("CredentialEnding", severity, message, "certificate")]
+
+    def _refresh(self) -> None:
+        now_s = self._now()
+        # The difference is negative if the clock was set back.
+        if 0 <= now_s - self._refreshed_s < _REFRESH_INTERVAL_S:
+            return
+        self._refreshed_s = now_s
+        self._take_newest(self._current)
 
     def _use(self, certificate: ServedCertificate) -> None:
         """Use a certificate for new connections, or raise ``Invalid`` if it cannot be loaded."""

@@ -209,7 +209,10 @@ class Problems:
         """Report a problem if a background task ends with an exception. Return the task."""
 
         def check(_: object) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
+            if task.cancelled():
+                return
+            error = task.exception()
+            if error is not None:
                 self.crashed(name, error)
 
         task.add_done_callback(check)

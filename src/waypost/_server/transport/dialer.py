@@ -132,7 +132,8 @@ class Dialer:
 
         # Any other client may use the addresses of its own machine.
         entitled = await self._addresses_of(registered_from)
-        if self.policy.is_own(registered_from):  # The sender is on this machine.
+        is_sender_on_this_machine = self.policy.is_own(registered_from)
+        if is_sender_on_this_machine:
             local_addresses = filter(_is_on_local_interface, addresses)
             entitled.update(map(read_address, local_addresses))
         return entitled

@@ -126,20 +126,20 @@ class InboundPeers:
                 largest.abort()
 
     def remove(self, connection: InboundConnection) -> None:
+        nid = connection.hello.nid
         self._replaced.discard(connection)
-        hello = connection.hello
-        if self.current.get(hello.nid) is not connection:
-            return
-        del self.current[hello.nid]
+        if self.current.get(nid) is connection:
+            del self.current[nid]
+            self._record_departure(connection.hello)
+            self._on_left(nid)
 
+    def _record_departure(self, hello: PeerHello) -> None:
         # Reinsert the name at the end, so that the first entry is always the oldest.
         self.departed_ns.pop(hello.name, None)
         self.departed_ns[hello.name] = self.last_contact_ns[hello.nid]
         if len(self.departed_ns) > DEPARTED_MAX:
             oldest_name = next(iter(self.departed_ns))
             del self.departed_ns[oldest_name]
-
-        self._on_left(hello.nid)
 
 
 class InboundConnection(asyncio.Protocol):

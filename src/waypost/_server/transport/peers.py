@@ -284,13 +284,7 @@ class Peers:
             _refuse(transport, error)
             return
 
-        self._inbound.add(hello, credentials, transport)
-        transport.write(encode_frame(PEER_WELCOME, 0, peer_frames.encode(self.me)))
-
-        # Connect back to the peer.
-        self._update_links()
-        if (link := self._links.get(hello.nid)) is not None:
-            link.connect_now()
+        self._welcome(hello, credentials, transport)
 
     def _check_hello(self, hello: PeerHello) -> None:
         """Reject a peer of another cluster, a misdirected connection, or a duplicate node id."""
@@ -338,6 +332,18 @@ class Peers:
         # frame within two ping intervals. Otherwise, the peer has merely restarted.
         silent_ns = self._clock() - self._inbound.last_contact_ns[hello.nid]
         return silent_ns < 2 * PING_S * 1e9
+
+    def _welcome(
+        self, hello: PeerHello, credentials: PeerCredentials, transport: asyncio.Transport
+    ) -> None:
+        """Start to receive from an accepted peer, and connect back to it."""
+        self._inbound.add(hello, credentials, transport)
+        transport.write(encode_frame(PEER_WELCOME, 0, peer_frames.encode(self.me)))
+
+        self._update_links()
+        link = self._links.get(hello.nid)
+        if link is not None:
+            link.connect_now()
 
     def require_current_secret(self, credentials: PeerCredentials) -> None:
         if self._lacks_current_secret(credentials):

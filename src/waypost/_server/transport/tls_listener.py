@@ -363,7 +363,8 @@ class TlsListener:
         # many connections through the queue with partial records and then complete all their
         # handshakes at the same time.
         record_bytes = int.from_bytes(head[3:], "big")  # The length follows the type and version.
-        rank = self._rank(await _peek(client, _RECORD_HEAD_BYTES + record_bytes, until_s))
+        client_hello_size = _RECORD_HEAD_BYTES + record_bytes
+        rank = self._rank(await _peek(client, client_hello_size, until_s))
 
         queue = self._queue_of_nodes if rank == "node" else self._queue
         if not queue.admit():

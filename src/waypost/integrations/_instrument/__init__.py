@@ -7,6 +7,7 @@ Every process of the program imports this package, possibly before gevent patche
 library. It must not import ``ssl`` or ``asyncio``, start a thread or open a connection.
 """
 
+from collections.abc import KeysView
 from typing import Any, Unpack
 
 from waypost.integrations._client_patches import switch_patches
@@ -42,8 +43,8 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
         validate_hook_options(options)
         if name is not None:
             validate_service(name)
-        elif unused := sorted(options.keys() - {"registry"}):  # They have no effect without a name.
-            raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
+        else:
+            _reject_server_options(options.keys())
 
     set_options = {key: value for key, value in options.items() if value is not None}
     install_patches(name, set_options)
@@ -51,6 +52,13 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
     if name is not None:
         stop_signal.prepare()  # The server may run on another thread.
         install_on_import("multiprocessing.process", "_instrument.spawned_workers", _name)
+
+
+def _reject_server_options(keys: KeysView[str]) -> None:
+    """Raise ``TypeError`` for any option that has no effect without a service name."""
+    unused = sorted(keys - {"registry"})
+    if unused:
+        raise TypeError(f"The option {unused[0]!r} describes a server. Pass its name too.")
 
 
 def call_by_name_in_tests(*, is_on: bool) -> None:

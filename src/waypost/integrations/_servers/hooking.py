@@ -79,7 +79,7 @@ def _new_automatic_hook(name: str, library: str) -> Hook | None:
     if not allows_several_servers:
         if declared_elsewhere:
             return None
-        if any(hook_key(observer.hook.name) == service for observer in observers):
+        if _has_running_server(service):
             warn(
                 f"{name} is registered for the server that started first, and not for {library}. "
                 "Select a server with port=."
@@ -93,6 +93,10 @@ def _new_automatic_hook(name: str, library: str) -> Hook | None:
     except WaypostError as error:
         warn(f"{name} runs under {library}, but gets no hook. {error}")
         return None
+
+
+def _has_running_server(service: str) -> bool:
+    return any(hook_key(observer.hook.name) == service for observer in observers)
 
 
 def wrap(module: Any, path: str, wrapper: Callable[..., Any]) -> None:

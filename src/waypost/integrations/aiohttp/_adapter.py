@@ -311,10 +311,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
                 sending = self._await_within_limit(sending, attempt)
             response = await sending
         except aiohttp.ServerDisconnectedError, aiohttp.ClientOSError, ConnectionError:
-            # Remember a server that seems to close its connections after chunked responses. This
-            # attempt has had no response, so the state describes the connection's previous one.
-            if attempt.connection_state is not None and attempt.connection_state.was_chunked:
-                attempt.group.reuse.note_closed()
+            _note_lost_connection(attempt)
             raise
         finally:
             request.waypost_attempt = None
@@ -416,3 +413,11 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))
+
+
+def _note_lost_connection(attempt: Attempt) -> None:
+    """Remember a server that seems to close its connections after chunked responses."""
+    # This attempt has had no response, so the state describes the connection's previous one.
+    state = attempt.connection_state
+    if state is not None and state.was_chunked:
+        attempt.group.reuse.note_closed()

@@ -42,7 +42,10 @@ _REFUSAL_S: Final = 0.25
 
 def _pushback_in(trailers: Any) -> object:
     """Return the trailer in which a server says whether and when to retry, or None."""
-    return next((value for key, value in trailers or () if key == PUSHBACK), None)
+    for key, value in trailers or ():
+        if key == PUSHBACK:
+            return value
+    return None
 
 
 class GrpcCall(BalancedCall[Any]):

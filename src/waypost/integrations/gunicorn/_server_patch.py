@@ -68,11 +68,22 @@ def _arbiter_setup(original: Any, _: Any, args: Any, kwargs: Any) -> None:
     _announce(app.cfg.address)
     original(*args, **kwargs)
 
+    if keeps_application:
+        _restore_versions()
+    _record_versions()
+
+
+def _record_versions() -> None:
+    """Remember the version of each service, for the next reload."""
     for name, options in automatic.items():
-        if keeps_application and name in _loaded_versions:
-            # Undo the reload's change to the version, because the code is still the same.
-            options["version"] = _loaded_versions[name]
         _loaded_versions[name] = options.get("version") or os.environ.get(VERSION_VARIABLE, "")
+
+
+def _restore_versions() -> None:
+    """Undo a reload's changes to the versions, because the application's code is still the same."""
+    for name, options in automatic.items():
+        if name in _loaded_versions:
+            options["version"] = _loaded_versions[name]
 
 
 def _arbiter_start(original: Any, arbiter: Any, args: Any, kwargs: Any) -> None:

@@ -172,8 +172,9 @@ class InstanceTransport:
         consequence = (
             "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
         )
+        is_wrapped = wrap_network_backend(module, transport, wrap, consequence)
         # Without the wrapper, each request's URL must have the instance's host and port.
-        self.needs_address_in_url = not wrap_network_backend(module, transport, wrap, consequence)
+        self.needs_address_in_url = not is_wrapped
 
     def handle_request(self, request: Any, endpoint: TrackedEndpoint | None) -> Any:
         """Send a request with a blocking transport.

@@ -239,7 +239,9 @@ class Installation:
     def _protect_ports(self) -> None:
         with machine_lock(self._root):
             neighbors.protect(self._root)
+        self._warn_of_open_ports()
 
+    def _warn_of_open_ports(self) -> None:
         if not self._has_warned_of_ports and (fault := neighbors.fault(self._root)):
             self._has_warned_of_ports = True
             warn(
@@ -285,23 +287,9 @@ class Installation:
 
     def start_trials(self) -> None:
         """Protect the ports of the prepared trials, and start them with one request to systemd."""
-        if not self._prepared:
-            return
-        self._protect_ports()
-
-        names = list[str]()
-        for name in self._prepared:
-            candidate = self._trials[name]
-            if not candidate.described.is_scheduled:  # A scheduled job waits for its timer.
-                names += candidate.units
-        self._prepared.clear()
-
-        # A reload is slow, and systemd reads a new unit's file by itself when it is first used. It
-        # can miss a file that has appeared while it was listing the directory.
-        if self._needs_reload or not all(state.exists for state in states_of(names).values()):
-            reload_units()
-            self._needs_reload = False
-        systemctl("start", names, "--no-block")
+        if self._prepared:
+            self._protect_ports()
+            self._start_prepared()
 
     def _add_trial(self, name: str, version: str, job_key: str) -> None:
         """Write the units of a version. If it is already accepted, write only the added ones."""
@@ -399,6 +387,22 @@ class Installation:
                 file = self._files.directory / unit
                 self._needs_reload |= file.exists()
                 host.write_file(file, text)
+
+    def _start_prepared(self) -> None:
+        """Start all prepared trials with one request to systemd."""
+        names = list[str]()
+        for name in self._prepared:
+            candidate = self._trials[name]
+            if not candidate.described.is_scheduled:  # A scheduled job waits for its timer.
+                names += candidate.units
+        self._prepared.clear()
+
+        # A reload is slow, and systemd reads a new unit's file by itself when it is first used. It
+        # can miss a file that has appeared while it was listing the directory.
+        if self._needs_reload or not all(state.exists for state in states_of(names).values()):
+            reload_units()
+            self._needs_reload = False
+        systemctl("start", names, "--no-block")
 
     # Watching a trial
 
@@ -514,7 +518,8 @@ class Installation:
 
         # Somebody may have started a suspended unit again by hand, so make sure that it is stopped.
         leftovers = self._leftovers(name)
-        self._stop(sorted(unit for unit in states if unit not in leftovers))
+        suspended = sorted(unit for unit in states if unit not in leftovers)
+        self._stop(suspended)
 
         self._draining.pop(name, None)
         self._remove_leftovers(name)  # Its ports stay protected until the next start or cleanup.
@@ -536,7 +541,8 @@ class Installation:
         # removes those of their units that are no longer needed.
         leftovers = self._leftovers(program=None)
         jobs = {mark.program for mark in leftovers.values() if mark.runs_to_end}
-        self._begin_stop([unit for unit, mark in leftovers.items() if mark.program not in jobs])
+        units_to_stop = [unit for unit, mark in leftovers.items() if mark.program not in jobs]
+        self._begin_stop(units_to_stop)
         return sorted(name for name in self._draining if name not in jobs)
 
     def withdraw(self) -> None:
@@ -621,16 +627,18 @@ class Installation:
         leftovers = self._leftovers(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
 
+        is_full_cleanup = program is None
         jobs = [unit for unit, mark in leftovers.items() if mark.runs_to_end]
         for unit, state in states_of(jobs).items():
-            is_evidence = program is None and self._is_unrecorded_success(leftovers[unit], state)
-            if is_evidence or _is_ongoing_run(leftovers[unit], state):
+            is_unrecorded = self._is_unrecorded_success(leftovers[unit], state)
+            if _is_ongoing_run(leftovers[unit], state) or (is_unrecorded and is_full_cleanup):
                 del leftovers[unit]
         return list(leftovers)
 
     def _is_unrecorded_success(self, mark: Mark, state: UnitState) -> bool:
         """Return True if a job's run has succeeded, but its version is not the accepted one."""
-        if not state.is_active:  # A job's unit becomes active when its process succeeds.
+        has_succeeded = state.is_active  # A job's unit becomes active when its process succeeds.
+        if not has_succeeded:
             return False
 
         accepted = self._files.accepted().get(mark.program)
@@ -739,5 +747,9 @@ def _stem(unit: str) -> str:
 
 def _is_ongoing_run(mark: Mark, state: UnitState) -> bool:
     """Return True if a job's process runs, or if a one-time job waits for its turn."""
+    is_one_time = bool(mark.job_key)
+
     # systemd regards a job's unit as activating until its process has exited.
-    return state.is_starting if mark.job_key else state.is_activating
+    is_running = state.is_activating
+    is_running_or_queued = state.is_starting
+    return is_running_or_queued if is_one_time else is_running

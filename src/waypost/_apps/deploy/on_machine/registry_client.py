@@ -340,8 +340,10 @@ class DeployRegistry:
             # Only "ended" is a success. The other states are "failed", "lost" and "running", and a
             # run whose last report was lost in an outage stays in one of the last two.
             unsuccessful = {run.version for run in job.runs if run.state != "ended"}
-            kept = kept_versions.get(job.name)
-            if kept is not None and unsuccessful and unsuccessful.isdisjoint(kept):
+            if job.name not in kept_versions or not unsuccessful:
+                continue
+
+            if unsuccessful.isdisjoint(kept_versions[job.name]):
                 to_forget.append(job.name)
 
         # The registry forgets a job's runs when its declaration is removed. ``finish`` then
@@ -434,11 +436,12 @@ class DeployRegistry:
     def _own_entries(self, exported: ConfigurationResult) -> Entries:
         """Return those of the exported entries that belong to this application's source."""
         stored = exported.stored.entries()
-        return {
-            change.key: stored[change.key]
-            for change in exported.changes
-            if change.owner and change.owner.name == self._release.source
-        }
+
+        entries: Entries = {}
+        for change in exported.changes:
+            if change.owner and change.owner.name == self._release.source:
+                entries[change.key] = stored[change.key]
+        return entries
 
     async def _apply(self, entries: Entries) -> ConfigurationResult:
         return await self._send("apply", entries)

@@ -66,11 +66,7 @@ async def skip_canary(registry: Registry, service: str, version: str) -> None:
     if earlier.is_interrupted:
         await registry.promote_rollout(service, version)
     elif earlier.is_rejected:
-        # The rollout that an interrupted deploy has left would block a promotion.
-        with suppress(UnknownRollout):
-            rollout = await registry.rollout(service)
-            if rollout.is_active:
-                await cancel(registry, service, rollout.version)
+        await _cancel_abandoned_rollout(registry, service)
         await registry.promote_rollout(service, version)
 
 
@@ -123,6 +119,14 @@ async def instances_of(registry: Registry, service: str) -> Sequence[Instance]:
     return ()
 
 
+async def _cancel_abandoned_rollout(registry: Registry, service: str) -> None:
+    """End the rollout that an interrupted deploy has left, which would block a promotion."""
+    with suppress(UnknownRollout):
+        rollout = await registry.rollout(service)
+        if rollout.is_active:
+            await cancel(registry, service, rollout.version)
+
+
 async def _await_departure(registry: Registry, service: str, version: str) -> None:
     """Wait until a version has no instances, but not longer than their leases last."""
     deadline_s = time.monotonic() + _LEASE_S
@@ -143,7 +147,8 @@ async def verdict_on(registry: Registry, service: str, version: str, ids: Sequen
         elif not await _is_drained_but_working(registry, service, version, instance_id):
             return Verdict("unhealthy", await _obstacle(registry, service, instance_id))
 
-    if not states:  # All instances are drained.
+    are_all_drained = not states
+    if are_all_drained:
         return Verdict("accepted", "It is drained, so it only had to pass its checks.")
 
     rollout = await rollout_of(registry, service, version)

@@ -128,11 +128,7 @@ def read_release(
         configuration = configuration._replace(entries={}, programs={})
     configuration = in_environment(configuration, environment)
 
-    # The record names a program without its namespace.
-    names = {
-        full_name: program.identity(namespace="")[0]
-        for full_name, program in configuration.programs.items()
-    }
+    names = _names_in_record(configuration)
     prerequisites = order.prerequisites(configuration.programs, {})
 
     python_folder = python_folder_of(root, configuration.source)
@@ -156,12 +152,13 @@ def read_release(
             variables = variables_of(folder, python_folder, account, written)
             programs[name] = _checked(written, configuration, variables, port_claims)
 
+    declared_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(
         path=folder,
         text=text,
         configuration=configuration,
         specs=specs,
-        declared_names={name: full_name for full_name, name in names.items()},
+        declared_names=declared_names,
         programs=programs,
         env_variables=env_variables,
         python_folder=python_folder,
@@ -179,6 +176,15 @@ def require_application(file: Path, configuration: Configuration, *, needs_progr
 
     if needs_programs and not configuration.programs:
         raise Invalid(f"{file} has no program for production. Add [services.NAME.run].")
+
+
+def _names_in_record(configuration: Configuration) -> dict[str, str]:
+    """Return the name that the record has for each program, by its full name."""
+    names = dict[str, str]()
+    for full_name, program in configuration.programs.items():
+        name, _ = program.identity(namespace="")
+        names[full_name] = name
+    return names
 
 
 def variables_of(

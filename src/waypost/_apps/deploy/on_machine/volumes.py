@@ -101,6 +101,23 @@ class Volumes:
         stored_users.discard("")  # A new volume has no stored user.
 
         # Normally, a stored user already owns the folders.
+        owner = self._stored_user_with_folders(program, paths, stored_users)
+        if owner:
+            return owner
+        # The folders are missing, or were restored with another owner. Any stored user will do.
+        if stored_users:
+            return min(stored_users)
+        # All of the volumes are new on this machine.
+        return self._new_user(linked[0])
+
+    def _stored_user_with_folders(
+        self, program: FileProgram, paths: list[str], stored_users: set[str]
+    ) -> str:
+        """Return the stored user that owns a folder of these volumes, or "" if none does.
+
+        Raises:
+            Invalid: Several stored users own such a folder.
+        """
         paths_by_owner = dict[str, str]()
         for path in paths:
             owner = host.owner_of(self._folder_of(path))
@@ -109,17 +126,16 @@ class Volumes:
 
         if len(paths_by_owner) > 1:
             # A new owner would lock out the programs that are running.
-            (user, first), (_, other), *_ = paths_by_owner.items()
+            user, other_user = list(paths_by_owner)[:2]
+            first = paths_by_owner[user]
+            other = paths_by_owner[other_user]
             raise program.invalid(
                 "volumes",
                 f"{first} and {other} have different users, but now need the same one. Stop the "
                 f"programs that use {other}, run 'chown -hR {user}: {self._folder_of(other)}', "
                 "and deploy again.",
             )
-
-        # If the folders are missing, or were restored with another owner, any stored user will do.
-        users = paths_by_owner or stored_users
-        return min(users) if users else self._new_user(linked[0])
+        return next(iter(paths_by_owner), "")
 
     def mounts_of(self, name: str, unit: str, runs_from: Path) -> dict[str, str]:
         """Return the folder that a replica sees in place of each writable path.
@@ -283,7 +299,8 @@ def _refuse_env_files(program: FileProgram, key: str, release: Path, path: str) 
     For example, ``.env`` may be a symbolic link to ``storage/secrets``. The volume ``storage``
     would begin with a copy of that file, which contains the secrets of all programs.
     """
-    if env_links := env_files.stored_below(release, path):
+    env_links = env_files.stored_below(release, path)
+    if env_links:
         raise program.invalid(
             key,
             f"{env_links[0]} is a link into {path}, so the program would get all its secrets. Move "

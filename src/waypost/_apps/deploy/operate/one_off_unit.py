@@ -31,6 +31,8 @@ from waypost._apps.deploy.systemctl import systemctl
 from waypost._apps.file.private_ports import PROXY_PORTS_VARIABLE
 from waypost.errors import Rejected
 
+# Stands in a transient unit's name where a replica has its version.
+_ONE_OFF_VERSION: Final = "exec"
 _STOP_S: Final = 5  # From SIGTERM to SIGKILL. Nobody receives the command's output any more.
 # systemd connects before it starts the unit's process, so only a failed start takes this long.
 _CONNECT_S: Final = 30.0
@@ -52,7 +54,7 @@ def serve(channel: Channel) -> None:
     """Start a unit for the program that the client chooses, and stop it with the connection."""
     assert sys.platform != "win32"
     program = channel.expect(Enter).program
-    unit = f"{program.account}@exec-{secrets.token_hex(4)}.service"  # "exec" replaces the version.
+    unit = f"{program.account}@{_ONE_OFF_VERSION}-{secrets.token_hex(4)}.service"
 
     root = Path("/")
     with neighbors.one_off_ports(root, unit, _unit_text(root, program)) as proxy_ports:

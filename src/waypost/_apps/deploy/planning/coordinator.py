@@ -189,11 +189,7 @@ class Deploy:
         except Failed as failure:
             step = self._schedule.current
             assert step is not None
-            self._report_failure(step, failure)
-            self._abort_rollout(step, failure)
-            self._withdraw(step)
-            if failure.result == "rejected":
-                self._reporter.note("To deploy this release anyway, without canaries, add --now.")
+            self._after_failed_version(step, failure)
             return False
         except WaypostError as error:
             self._show_error(error)
@@ -298,9 +294,10 @@ class Deploy:
         for warning in outcome.warnings:
             self._reporter.warning(warning)
 
-        machines = self._fleet.machines.values()
-        in_use = [folder for machine in machines for folder in machine.folders()]
-        folders = [folder for folder in in_use if not is_shipped(folder)]  # The user owns these.
+        folders = list[str]()
+        for machine in self._fleet.machines.values():
+            folders += machine.folders()
+        folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
         if folders or not self._shipping:
             self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
 
@@ -334,6 +331,15 @@ class Deploy:
         return jobs
 
     # After a failure
+
+    def _after_failed_version(self, step: Step, failure: Failed) -> None:
+        """Explain why a step's new version has failed, and then withdraw."""
+        self._report_failure(step, failure)
+        self._abort_rollout(step, failure)
+        self._withdraw(step)
+
+        if failure.result == "rejected":
+            self._reporter.note("To deploy this release anyway, without canaries, add --now.")
 
     def _withdraw(self, failed: Step | None) -> None:
         """Return to the accepted versions on every machine that can still be reached.
@@ -417,7 +423,8 @@ class Deploy:
 
     def _resume(self, step: Step) -> None:
         """Run a program with data on its old machines again, unless it has left them."""
-        if step.name in self._releaser.removed:  # Its removal has begun.
+        has_removal_begun = step.name in self._releaser.removed
+        if has_removal_begun:
             return
 
         for machine in step.leaving:  # The machines from which the step would remove the program.

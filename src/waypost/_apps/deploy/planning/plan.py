@@ -307,12 +307,12 @@ class _Planner:
         rejected = self.record.rejections.get(step.name, ())
         known = {restarts.original_of(version) for version in (*accepted, *rejected)}
 
-        return {
-            machine: versioning.version_name(
+        versions = dict[str, str]()
+        for machine, local in self._local_specs(step.name).items():
+            versions[machine] = versioning.version_name(
                 local, key, known, revision=revision, relocations=relocations
             )
-            for machine, local in self._local_specs(step.name).items()
-        }
+        return versions
 
     def _is_uprooted(self, step: Step) -> bool:
         """Return True, with a warning, if a version would stay in a folder that was replaced."""

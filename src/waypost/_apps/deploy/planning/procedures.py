@@ -197,14 +197,8 @@ class Releaser:
     def _take_wave(self, first: Step) -> list[_Passed]:
         """Return the services to accept now. One that has crashed fails in its own turn."""
         self._require_no_crash(first)
-        self._polled.clear()  # The others share one new request to each machine.
-
-        wave = [first]
-        for step, _ in self._passed.values():
-            if step is first:
-                continue
-            if all(self._poll(step, machine).state != "failed" for machine in step.changing):
-                wave.append(step)
+        others = [step for step, _ in self._passed.values() if step is not first]
+        wave = first, *self._without_crash(others)
         return [self._passed.pop(step.name) for step in wave]
 
     def _accept_services(self, wave: Sequence[_Passed]) -> None:
@@ -227,10 +221,8 @@ class Releaser:
 
     def _report_service(self, step: Step, verdicts: Sequence[Verdict]) -> None:
         """Say how a service's new version was accepted, if it has one."""
-        if not step.is_canary:  # A verdict with a phase then describes an earlier deploy's rollout.
-            verdicts = [
-                Verdict(verdict.state) if verdict.phase else verdict for verdict in verdicts
-            ]
+        if not step.is_canary:
+            verdicts = [_without_earlier_rollout(verdict) for verdict in verdicts]
 
         passed = [verdict for verdict in verdicts if verdict.phase == "passed"]
         if passed:
@@ -387,8 +379,9 @@ class Releaser:
         The deploy cannot reach those machines. The program stops there by itself when it sees the
         record, and must have done so before it starts anywhere else.
         """
-        will_start = step.starts_replicas or step.superseded
-        if not (will_start and self._writer.stopping):
+        will_start = step.starts_replicas or bool(step.superseded)
+        may_run_elsewhere = bool(self._writer.stopping)
+        if not (will_start and may_run_elsewhere):
             return
 
         late = yield from self.await_left_out_machines([step.name])
@@ -430,7 +423,8 @@ class Releaser:
         deadline_s = self._clock.now() + BOOT_S
 
         while True:
-            verdict = self._fleet.lead.verdict(step.name, version, [])  # Any instance will do.
+            any_instance = list[str]()
+            verdict = self._fleet.lead.verdict(step.name, version, any_instance)
             if verdict.state not in ("unknown", "unhealthy"):
                 return
 
@@ -558,6 +552,15 @@ class Releaser:
     def _require_no_crash(self, step: Step) -> None:
         """Raise ``Failed`` if a new replica has ended, even one that has already passed."""
         self._trial_states(step, step.changing)
+
+    def _without_crash(self, steps: Iterable[Step]) -> list[Step]:
+        """Return the steps whose new replicas have not ended, with one request to each machine."""
+        self._polled.clear()
+        return [
+            step
+            for step in steps
+            if all(self._poll(step, machine).state != "failed" for machine in step.changing)
+        ]
 
     def _trial_states(
         self, step: Step, machines: Iterable[str], *, is_poll: bool = False
@@ -703,3 +706,11 @@ def _waiting_text(step: Step, machines: Iterable[str]) -> str:
     if step.stops_first:
         return f"It starts on {', '.join(machines)} once the old version has stopped."
     return f"It is starting on {', '.join(machines)}."
+
+
+def _without_earlier_rollout(verdict: Verdict) -> Verdict:
+    """Drop the details of a rollout from the verdict on a version that had no canary this time.
+
+    If such a verdict has a phase, it describes the rollout of an earlier deploy.
+    """
+    return Verdict(verdict.state) if verdict.phase else verdict

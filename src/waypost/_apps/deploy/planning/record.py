@@ -183,16 +183,11 @@ def attempt_of(
 
     Raise ``Rejected`` if the folder was accepted with other files, and ``anyway`` is not set.
     """
-    release = _release_of(record, folder, surveys)
+    release = _release_of(record, folder) or _unrecorded_release(folder, surveys)
     if is_removal:  # A removal runs none of the folder's files.
         return Attempt(release, is_rollback=False, is_changed=False)
 
-    comparisons = {
-        machine: survey.comparison
-        for machine, survey in surveys.items()
-        # A machine may have missed the folder's latest revision.
-        if survey.comparison and survey.comparison.revision == release.revision
-    }
+    comparisons = _comparisons_with(release.revision, surveys)
     if release.is_accepted and not anyway:
         _refuse_changed_files(folder, comparisons)
 
@@ -201,19 +196,31 @@ def attempt_of(
     return Attempt(replace(release, revision=revision), _is_rollback(record, folder), is_changed)
 
 
-def _release_of(
-    record: ApplicationRecord, folder: str, surveys: Mapping[str, Survey]
-) -> RecordedRelease:
-    """Return a folder's entry in the record, or else a new one."""
+def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | None:
     for release in record.releases:
         if release.folder == folder:
             return release
+    return None
 
-    # The record may have been lost, but a folder's revision must not go back. The revision is
-    # therefore taken from the lead, which has a node and is always trusted.
-    lead = next(iter(surveys.values()))
-    revision = lead.comparison.revision if lead.comparison else 0
+
+def _unrecorded_release(folder: str, surveys: Mapping[str, Survey]) -> RecordedRelease:
+    """Return the entry for a folder that the record does not have.
+
+    The record may have been lost, but a folder's revision must not go back. The revision is
+    therefore taken from the lead, which has a node and is always trusted.
+    """
+    first_survey = next(iter(surveys.values()))
+    revision = first_survey.comparison.revision if first_survey.comparison else 0
     return RecordedRelease(folder=folder, revision=revision)
+
+
+def _comparisons_with(revision: int, surveys: Mapping[str, Survey]) -> dict[str, Comparison]:
+    """Return the comparisons by machine, except where a machine has missed the given revision."""
+    comparisons = dict[str, Comparison]()
+    for machine, survey in surveys.items():
+        if survey.comparison and survey.comparison.revision == revision:
+            comparisons[machine] = survey.comparison
+    return comparisons
 
 
 def _refuse_changed_files(folder: str, comparisons: Mapping[str, Comparison]) -> None:
@@ -243,9 +250,11 @@ def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
 
     # Programs run from the current folder, if any, and from those of unfinished deploys.
     running = [other for other in (record.current, *record.unfinished) if other]
-    return any(
-        other not in accepted or accepted.index(other) > accepted.index(folder) for other in running
-    )
+    for other in running:
+        is_newer = other not in accepted or accepted.index(other) > accepted.index(folder)
+        if is_newer:
+            return True
+    return False
 
 
 # Keeping the record small
@@ -291,7 +300,9 @@ def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, Reco
         retired = _latest(program.retired, _NAMES_MAX)
         shortened = replace(program, retired=retired, history=program.history[-count:])
 
-        if program.machines or program.data or program.volumes:
+        is_running = bool(program.machines)
+        has_stored_files = bool(program.data or program.volumes)
+        if is_running or has_stored_files:
             deployed[name] = shortened
         elif retired:
             removed[name] = shortened

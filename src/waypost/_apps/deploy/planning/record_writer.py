@@ -307,8 +307,7 @@ class RecordWriter:
         a machine that runs the program, or is about to, uses the same identity.
         """
         program = self._program(name)
-        surveys = self._fleet.surveys.values()
-        holders = {survey.token_holder for survey in surveys if name in survey.local}
+        holders = {self._fleet.surveys[other].token_holder for other in self._wanted_machines(name)}
         holders |= {other.holder for other in program.machines.values()}
         if placement.holder and placement.holder in holders:
             return
@@ -327,6 +326,10 @@ class RecordWriter:
                 is_left_out=machine not in self._fleet.machines,
             )
             self._departures.append(departure)
+
+    def _wanted_machines(self, name: str) -> list[str]:
+        """Return the machines on which the application's file places a program."""
+        return [machine for machine, survey in self._fleet.surveys.items() if name in survey.local]
 
     # Writing
 

@@ -55,7 +55,10 @@ class Step(NamedTuple):
 
     @property
     def changing(self) -> list[str]:
-        return [machine for batch in self.batches for machine in batch]
+        machines = list[str]()
+        for batch in self.batches:
+            machines += batch
+        return machines
 
     @property
     def unchanged(self) -> list[str]:
@@ -123,7 +126,10 @@ class Step(NamedTuple):
 
     @property
     def old_prerequisites(self) -> list[str]:
-        return [name for accepted in self.old.values() for name in accepted.prerequisites]
+        names = list[str]()
+        for accepted in self.old.values():
+            names += accepted.prerequisites
+        return names
 
     @property
     def old_versions(self) -> set[str]:

@@ -299,7 +299,8 @@ class _LingeringTunnel(Tunnel):
         if self._timer is not None:
             self._timer.cancel()
 
-        caller_may_send = sink is not self._server and not sink.has_eof
+        is_sink_the_caller = sink is not self._server
+        caller_may_send = is_sink_the_caller and not sink.has_eof
         if not caller_may_send or monotonic() >= self._lingers_until_s:
             super().pass_end(origin, sink)
             return

@@ -167,9 +167,13 @@ class InboundProxy:
                 connection.close_if_unused()
                 if connection.is_peer_gone():
                     connection.time_out()
-                elif isinstance(connection, AdmittedEnd) and connection.is_reported:
-                    assert connection.peer is not None
-                    self.authorizer.note_caller(connection.peer)
+                elif isinstance(connection, AdmittedEnd):
+                    self._keep_reporting(connection)
+
+    def _keep_reporting(self, caller: AdmittedEnd) -> None:
+        """Keep a connected caller among the recent callers, which the registry is told about."""
+        if caller.is_reported and caller.peer is not None:
+            self.authorizer.note_caller(caller.peer)
 
 
 def _closes_once_flushed(connection: Connection) -> bool:

@@ -80,7 +80,8 @@ class HttpHandler:
         fields = request.by_name
         is_rpc = request.has_body and fields.get(b"content-type", b"").startswith(_RPC_TYPES)
 
-        if pools is port.http2_pools:
+        is_http2 = pools is port.http2_pools
+        if is_http2:
             if request.target == WATCH and grpc.is_grpc(request) and not grpc.is_web(request):
                 forwarder.run_task(watch_health(port, route, forwarder))
                 return

@@ -86,7 +86,8 @@ async def watch_health(port: LocalPort, route: Route, forwarder: Forwarder) -> N
             route = await port.route(port.router)
         health = await _poll(port, route, forwarder)
 
-        reporter.update(health, grace_s=port.router.settings_for(route.service).wait_s)
+        wait_s = port.router.settings_for(route.service).wait_s
+        reporter.update(health, grace_s=wait_s)
         if reporter.has_ended:
             return
         await asyncio.sleep(POLL_S if health == _Message(SERVING) else RETRY_S)

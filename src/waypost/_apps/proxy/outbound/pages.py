@@ -129,6 +129,10 @@ def _cookie_names(service: str) -> tuple[bytes, bytes]:
     return name, name + b"-next"
 
 
+def _new_load_id() -> bytes:
+    return token_hex(_LOAD_ID_BYTES).encode()
+
+
 def cookie_value(version: str, load_id: bytes) -> bytes:
     return _tag(version) + b"." + load_id
 
@@ -420,7 +424,7 @@ class PageRequest:
         elif response.status >= 400:
             load_id = b""  # The load has failed, so its other requests cannot fail it again.
         else:
-            load_id = token_hex(_LOAD_ID_BYTES).encode()
+            load_id = _new_load_id()
         return cookie_value(version, load_id)
 
 

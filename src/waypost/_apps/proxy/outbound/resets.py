@@ -146,8 +146,9 @@ class Resetter:
         """Time out the connections to a silent machine, if the registry also suggests a failure."""
         # A connection to an instance has a label, which is the pair (service, instance).
         labeled = [connection for connection in connections if connection.label is not None]
+        labels = [connection.label for connection in labeled]
         now_s = monotonic()
-        self._update_arrivals({connection.label[0] for connection in labeled}, now_s)
+        self._update_arrivals({service for service, _ in labels}, now_s)
 
         for connection in labeled:
             service, instance = connection.label

@@ -52,6 +52,9 @@ _USUAL_PORTS: Final = {
     27017: "mongodb",
 }
 
+# The schemes whose port suggests nothing. For example, Alertmanager serves HTTP on 9093.
+_HTTP_SCHEMES: Final = "http", "https", "ws", "wss", "grpc", "grpcs"
+
 # The options with which MongoDB's drivers use only the address in the URL.
 _MONGODB_SINGLE_ADDRESS: Final = re.compile(
     r"[?&;](directConnection|loadBalanced)=true\b", re.IGNORECASE
@@ -109,8 +112,7 @@ def _bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> 
     if systems:
         system = systems[0]
         subject = f"A driver for {scheme}://"
-    # With HTTP, a port suggests nothing. For example, Alertmanager serves it on 9093.
-    elif port in _USUAL_PORTS and scheme not in _LOCAL_SCHEMES:
+    elif port in _USUAL_PORTS and scheme not in _HTTP_SCHEMES:
         system = _USUAL_PORTS[port]
         subject = f"The port {port} suggests {system}, whose drivers"
     else:
@@ -192,18 +194,9 @@ def open_in_variable(
         if match.start() not in address_starts:
             return match[0]
 
-        scheme = (match["scheme"] or "").lower()
-        port = int(match["port"] or 0) or None  # The port 0 counts as no port.
-        host = match["host"].lower()
-        validate_host(host)
-
-        listener = _listen(LOOPBACK, next(local_ports))
-        warning = _bypass_warning(scheme, host, port, value)
-        upstream = Upstream(scheme, host, port, [listener], warning)
+        upstream = _open_address(match, value, next(local_ports))
         upstreams.append(upstream)
-
-        prefix = f"{_LOCAL_SCHEMES.get(scheme, match['scheme'])}://" if scheme else ""
-        return f"{prefix}{match['user'] or ''}{upstream.address}"
+        return _local_address(match, upstream)
 
     new_value = _IN_VARIABLE.sub(replace, value)
     if not upstreams:
@@ -214,6 +207,27 @@ def open_in_variable(
             field="upstream",
         )
     return new_value, upstreams
+
+
+def _open_address(match: re.Match[str], value: str, local_port: int) -> Upstream:
+    """Listen for the service whose address was matched in the value of a variable."""
+    scheme = (match["scheme"] or "").lower()
+    port = int(match["port"] or 0) or None  # The port 0 counts as no port.
+    host = match["host"].lower()
+    validate_host(host)
+
+    warning = _bypass_warning(scheme, host, port, value)
+    return Upstream(scheme, host, port, [_listen(LOOPBACK, local_port)], warning)
+
+
+def _local_address(match: re.Match[str], upstream: Upstream) -> str:
+    """Return the text that replaces a matched address, so that it leads to the local port."""
+    prefix = ""
+    if upstream.scheme:
+        local_scheme = _LOCAL_SCHEMES.get(upstream.scheme, match["scheme"])
+        prefix = f"{local_scheme}://"
+    user = match["user"] or ""
+    return f"{prefix}{user}{upstream.address}"
 
 
 def open_in_pair(

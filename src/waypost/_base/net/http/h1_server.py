@@ -101,14 +101,13 @@ class Http1Server(BatchedConnection):
         parts = self._parts
         error = self._reader.error
 
-        # Start a stream. An invalid head needs one too, with a placeholder, for its error response.
+        # Start a stream. An invalid head needs one too, for its error response.
         stream = self.stream
         can_start = stream is None and not self.is_full and not self.is_finished
         if can_start and (parts or error):
             request = parts[0].head if parts else None
             if request is None:
-                method = self._reader.rejected_method
-                request = Http1Request([], {}, method, target=b"", authority=None)
+                request = self._placeholder_request()
             stream = _Stream(self, request)
             self.stream = stream
             self.open_connections.requests += 1
@@ -142,6 +141,11 @@ class Http1Server(BatchedConnection):
         if not parts:
             return True
         return len(parts) == 1 and not parts[0].is_last
+
+    def _placeholder_request(self) -> Http1Request:
+        """Return a request that stands for an invalid head, whose error response needs a stream."""
+        method = self._reader.rejected_method
+        return Http1Request(headers=[], by_name={}, method=method, target=b"", authority=None)
 
     def pause_or_resume_reading(self) -> None:
         """Read while the stream wants input and no earlier input waits. Otherwise, pause.

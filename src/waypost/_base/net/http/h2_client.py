@@ -191,10 +191,7 @@ class Http2Client(Http2Connection):
         if self.streams and self.open_connections.is_patient:
             self._probe_age_s = 0  # The streams are configured to wait for a silent server.
         elif self._probe_age_s:
-            if self._probe_age_s >= PROBE_TIMEOUT_S:
-                self.fail(StreamError("silent", f"{self._silent_s} s"))
-            else:
-                self._probe_age_s += 1
+            self._wait_for_probe()
         elif self.streams:
             self._test_silent_server()
         elif self._silent_s > self._unused_s:
@@ -218,11 +215,21 @@ class Http2Client(Http2Connection):
             probe_after_s = PROBE_AFTER_S
 
         if self._silent_s >= probe_after_s:
-            self._probe_age_s = 1
-            self._has_request_since_probe = False
-            with suppress(NGH2Error):
-                self.http2.update_settings({})
-            self.write_soon()
+            self._probe()
+
+    def _wait_for_probe(self) -> None:
+        """Count another second without an acknowledgment, or fail if the probe has timed out."""
+        if self._probe_age_s >= PROBE_TIMEOUT_S:
+            self.fail(StreamError("silent", f"{self._silent_s} s"))
+        else:
+            self._probe_age_s += 1
+
+    def _probe(self) -> None:
+        self._probe_age_s = 1
+        self._has_request_since_probe = False
+        with suppress(NGH2Error):
+            self.http2.update_settings({})
+        self.write_soon()
 
     async def _try_connection(self) -> None:
         """Open and close a trial connection. If that works, postpone the next probe."""

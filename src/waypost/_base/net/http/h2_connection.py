@@ -395,8 +395,7 @@ class Http2Connection(BatchedConnection):
     def _on_reset(self, event: ngh2.StreamReset) -> None:
         stream = self.streams.get(event.stream_id)
         if stream is not None:
-            name = _name_of(event.error_code)
-            stream.error = REFUSED if name == "REFUSED_STREAM" else StreamError("reset", name)
+            stream.error = _error_of_reset(event.error_code)
             self.changed[stream] = None
 
     def _on_settings(self, event: ngh2.SettingsReceived) -> None:
@@ -546,6 +545,10 @@ class Http2Connection(BatchedConnection):
 def _name_of(code: int) -> str:
     """Return the name of an error code. An unknown code equals INTERNAL_ERROR (section 7)."""
     return next((known.name for known in ErrorCode if known == code), "INTERNAL_ERROR")
+
+
+def _error_of_reset(code: int) -> StreamError:
+    return REFUSED if code == ErrorCode.REFUSED_STREAM else StreamError("reset", _name_of(code))
 
 
 def _error_of_connection_close(event: ngh2.ConnectionClosed) -> StreamError:

@@ -210,6 +210,11 @@ def check_of(copy: BackendEntry) -> Check:
     return Check(id=_id_of(copy), status=status, notes=copy.health)
 
 
+def row_of(copy: BackendEntry) -> Row:
+    """Return the row that Consul would report after a copy is written."""
+    return Row(Node(NODE), service_of(copy), (check_of(copy),))
+
+
 class _Response(NamedTuple):
     consul_index: str
     body: bytes
@@ -374,7 +379,7 @@ class ConsulBackend(HttpBackend):
             raise Invalid("Consul reserves the service name 'consul' for its own servers.")
         if _NOT_IN_PATH.search(copy.instance.service):
             raise Invalid(_ODD_NAME)
-        return entry_of(Row(Node(NODE), service_of(copy), (check_of(copy),)))
+        return entry_of(row_of(copy))
 
     def expected_refusal(self, copy: BackendEntry, /) -> str:
         meta = service_of(copy).meta or {}

@@ -216,8 +216,12 @@ class EtcdBackend(SingleWrites):
         # The prefix ends with "/", and "0" is the next ASCII character, so this range covers
         # exactly the keys with the prefix. Without a prefix, the special range ("\0", "\0") covers
         # all keys.
-        start = prefix or b"\0"
-        end = prefix[:-1] + b"0" if prefix else b"\0"
+        if prefix:
+            start = prefix
+            end = prefix[:-1] + b"0"
+        else:
+            start = b"\0"
+            end = b"\0"
 
         known: dict[bytes, list[BackendEntry]] = {}
         page_start = start

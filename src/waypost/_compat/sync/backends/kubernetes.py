@@ -376,13 +376,12 @@ def _originals_in(
     The entries have the Service's main port, which the URL's ``port`` option can select. A pod
     without that port cannot be synced.
     """
-    ipv4_first = sorted(slices, key=lambda endpoint_slice: endpoint_slice.addressType != "IPv4")
-    all_ports = [
-        port for endpoint_slice in slices for port in endpoint_slice.ports or () if port.port
-    ]
+    ipv4_slices = [candidate for candidate in slices if candidate.addressType == "IPv4"]
+    other_slices = [candidate for candidate in slices if candidate.addressType != "IPv4"]
+    ipv4_first = ipv4_slices + other_slices
 
     try:
-        port_names = main_port_names(all_ports, port_option)
+        port_names = main_port_names(_all_ports_of(slices), port_option)
     except Invalid as error:
         return _unusable_entries(service, ipv4_first, error.message, usable_pods=())
 
@@ -390,8 +389,7 @@ def _originals_in(
     address_type_by_pod: dict[str, str] = {}
     without_main_port: list[EndpointSlice] = []
     for endpoint_slice in ipv4_first:
-        ports = _ports_of(endpoint_slice)
-        port = next((ports[name] for name in port_names if name in ports), None)
+        port = _first_port_named(port_names, endpoint_slice)
         if port is None:
             without_main_port.append(endpoint_slice)
             continue
@@ -425,6 +423,20 @@ def _unusable_entries(
     return entries
 
 
+def _all_ports_of(slices: list[EndpointSlice]) -> list[EndpointPort]:
+    """Return the ports of all slices, except for those without a number."""
+    ports: list[EndpointPort] = []
+    for endpoint_slice in slices:
+        ports += [port for port in endpoint_slice.ports or () if port.port]
+    return ports
+
+
+def _first_port_named(names: list[str], endpoint_slice: EndpointSlice) -> int | None:
+    """Return the port number for the first of ``names`` that a slice has, if there is one."""
+    ports = _ports_of(endpoint_slice)
+    return next((ports[name] for name in names if name in ports), None)
+
+
 def _entry_of(
     service: str, endpoint_slice: EndpointSlice, endpoint: Endpoint, port: int | None
 ) -> BackendEntry:
@@ -439,7 +451,11 @@ def _entry_of(
 def _pod_of(endpoint: Endpoint) -> str:
     """Return a key that is equal for all addresses of a pod, or the address if it is unknown."""
     target = endpoint.targetRef
-    return (target and (target.uid or target.name)) or endpoint.hostname or endpoint.addresses[0]
+    if target and target.uid:
+        return target.uid
+    if target and target.name:
+        return target.name
+    return endpoint.hostname or endpoint.addresses[0]
 
 
 def _ports_of(endpoint_slice: EndpointSlice) -> dict[str, int]:

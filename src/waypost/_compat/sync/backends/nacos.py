@@ -147,10 +147,7 @@ class NacosBackend(HttpBackend):
         # pages, a service can be missing from the list, and its instances would wrongly be treated
         # as removed.
         names = set(previous_entries)
-        for group in self._groups:
-            for name in await self._api.service_names(group):
-                with self.reading(name):
-                    names.add(read_name(self._namespace, group, name))
+        await self._add_listed_names(names)
         self._claims.assign(names, keep=previous_claimants)
 
         poll = _Poll()
@@ -158,9 +155,7 @@ class NacosBackend(HttpBackend):
         self._persistent = poll.persistent
         self.show_all(sorted(poll.entries, key=_precedence))
 
-        # Let ``_renew`` resume for the instances that were written over ``RENEW_S`` ago.
-        recent_s = time.monotonic() - RENEW_S
-        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
+        self._forget_old_writes()
 
     async def _read_service(
         self, poll: _Poll, previous_entries: dict[NacosName, list[BackendEntry]], name: NacosName
@@ -191,6 +186,13 @@ class NacosBackend(HttpBackend):
                     known.setdefault(name, []).append(entry)
                     claimants[service] = name
         return known, claimants
+
+    async def _add_listed_names(self, names: set[NacosName]) -> None:
+        """Fetch the service names of every group that the sync covers."""
+        for group in self._groups:
+            for name in await self._api.service_names(group):
+                with self.reading(name):
+                    names.add(read_name(self._namespace, group, name))
 
     def _translate(self, copy: BackendEntry) -> tuple[NacosName, Host]:
         """Return the Nacos name and host of a copy. Raise ``Invalid`` if the sync excludes it."""
@@ -257,6 +259,11 @@ class NacosBackend(HttpBackend):
         async with self._writing:
             if (entry.instance.service, entry.key) not in self._written_s:
                 await self.put(entry)
+
+    def _forget_old_writes(self) -> None:
+        """Let ``_renew`` resume for the instances that were written over ``RENEW_S`` ago."""
+        recent_s = time.monotonic() - RENEW_S
+        self._written_s = {key: at_s for key, at_s in self._written_s.items() if at_s > recent_s}
 
     async def put(self, copy: BackendEntry) -> None:
         name, host = self._translate(copy)

@@ -268,16 +268,20 @@ class WaypostBackend(Backend):
             part = wire.decode_snapshot(body)
             self._snapshot += part.records
             if not part.more:
-                entries = self._records.replace_all(self._snapshot, self._next_rules)
-                self._snapshot = []
-                self._next_rules = {}
-                self.show_all(entries)
+                self._show_snapshot()
         elif kind == wire.CHANGES:
             self._show_changes(wire.decode_changes(body).changes)
         elif kind == wire.BOOKMARK:
             self._show_changes(changes=())  # Only rules may have changed.
         elif kind == wire.CONFIRM:
             self._connection.send_frame(wire.SEEN, watch_id, body)
+
+    def _show_snapshot(self) -> None:
+        """Replace all entries with those of the snapshot that has just been completed."""
+        entries = self._records.replace_all(self._snapshot, self._next_rules)
+        self._snapshot = []
+        self._next_rules = {}
+        self.show_all(entries)
 
     def _show_changes(self, changes: Iterable[Change]) -> None:
         """Update the entries that the changes or the rules in ``_next_rules`` affect."""

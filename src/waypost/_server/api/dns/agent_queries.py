@@ -100,7 +100,8 @@ class AgentQueries:
         self, reply: bytes, lookup: QueryResult, request: AgentQuery, scope: DnsScope | None
     ) -> tuple[ZoneAnswer, bytes] | None:
         """Return the answer behind a reply and its digest, or None if an agent may not keep it."""
-        if isinstance(lookup, Question):  # It was forwarded.
+        was_forwarded = isinstance(lookup, Question)
+        if was_forwarded:
             return None
         code = reply[3] & RCODE  # The fourth byte is the lower half of the flags.
         if code not in (NOERROR, NXDOMAIN):

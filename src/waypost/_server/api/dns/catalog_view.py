@@ -246,7 +246,7 @@ class CatalogView:
 
     def _index_nodes(self, members: dict[str, str]) -> dict[bytes, list[str]]:
         """Return the sorted names of the machines and members at each packed IP address."""
-        hosts = {name: split_host_port(address)[0] for name, address in members.items()}
+        hosts = _hosts_of(members)
         for name, entry in self._reads.catalog.nodes.entries.items():
             if entry.address:
                 hosts[name] = entry.address
@@ -279,6 +279,11 @@ class CatalogView:
     def _registered_name(self, name: str, scope: DnsScope | None) -> str:
         """Return the node's name in its registered letter case, or "" if it is unknown."""
         return next(iter(_visible_catalog(self._reads, scope).nodes.spellings(name)), "")
+
+
+def _hosts_of(members: dict[str, str]) -> dict[str, str]:
+    """Return the members' addresses without their ports."""
+    return {name: split_host_port(address)[0] for name, address in members.items()}
 
 
 def _visible_catalog(reads: ReadView, scope: DnsScope | None) -> CatalogReader:

@@ -212,27 +212,34 @@ class DnsServer:
             self._replies.cache.forget()
 
     async def _bind(self) -> tuple[str, int]:
-        """Bind the TCP and UDP sockets, and return their address."""
-        loop = asyncio.get_running_loop()
         for _ in range(_BIND_ATTEMPTS):
-            server = await loop.create_server(self._connected, self._host, self._port)
-            try:
-                # A host name may resolve to several addresses, so open a UDP socket for each one.
-                for listener in server.sockets:
-                    self._open_udp(listener.family, listener.getsockname())
-            except OSError as error:
-                self._close_datagrams()
-                server.close()
-                await server.wait_closed()
-                if self._port or error.errno != errno.EADDRINUSE:
-                    raise
-                continue  # The operating system chose a TCP port that is in use for UDP.
-
-            self._servers.append(server)
-            host, port = server.sockets[0].getsockname()[:2]
-            return host, port
-
+            address = await self._open()
+            if address is not None:
+                return address
         raise OSError(errno.EADDRINUSE, "Could not find a port that is free for both UDP and TCP.")
+
+    async def _open(self) -> tuple[str, int] | None:
+        """Bind the TCP and UDP sockets and return their address.
+
+        Return None if the operating system chose a TCP port that is already in use for UDP.
+        """
+        loop = asyncio.get_running_loop()
+        server = await loop.create_server(self._connected, self._host, self._port)
+        try:
+            # A host name may resolve to several addresses, so open a UDP socket for each one.
+            for listener in server.sockets:
+                self._open_udp(listener.family, listener.getsockname())
+        except OSError as error:
+            self._close_datagrams()
+            server.close()
+            await server.wait_closed()
+            if self._port or error.errno != errno.EADDRINUSE:
+                raise
+            return None
+
+        self._servers.append(server)
+        host, port = server.sockets[0].getsockname()[:2]
+        return host, port
 
     def _open_udp(self, family: socket.AddressFamily, address: Address) -> None:
         self._datagrams.append(

@@ -220,13 +220,11 @@ class Datagrams[Pending]:
         return has_more
 
     def _send(self, source: SourceAddress, sender: Address, reply: bytes) -> None:
-        if sender[0][:4] != _LOCAL:
-            allowed = self._rate.allowed(sender[0], reply)
-            if allowed is not reply:
-                self._counts.limited += 1
-            if not allowed:
+        is_local = sender[0][:4] == _LOCAL
+        if not is_local:
+            reply = self._allowed(sender, reply)
+            if not reply:
                 return
-            reply = allowed
 
         self._count(reply)
         try:
@@ -236,6 +234,13 @@ class Datagrams[Pending]:
                 self._socket.sendto(reply, sender)
         except OSError as error:
             log.debug("Failed to send a reply to %s: %s", sender, error)
+
+    def _allowed(self, sender: Address, reply: bytes) -> bytes:
+        """Apply rate limiting and return the reply to send, or empty bytes to drop it."""
+        allowed = self._rate.allowed(sender[0], reply)
+        if allowed is not reply:
+            self._counts.limited += 1
+        return allowed
 
 
 def _enlarge_receive_buffer(sock: socket.socket) -> None:

@@ -410,11 +410,17 @@ class Zone:
         depends_on_all: bool = False,
     ) -> ZoneAnswer:
         """Return an answer without records. ``code`` is NXDOMAIN, or NOERROR if the name exists."""
-        authority = b""  # Reverse lookup names are outside the zone, so they get no SOA record.
-        if domain_label_count := self.names.count_domain_labels(question.labels):
-            authority = self._soa(pointer_to(question.offset_of(domain_label_count)))
+        domain_label_count = self.names.count_domain_labels(question.labels)
+        if not domain_label_count:
+            # Reverse lookup names are outside the zone, so omit the SOA record.
+            return ZoneAnswer(code, services=services, depends_on_all=depends_on_all)
+
+        domain = pointer_to(question.offset_of(domain_label_count))
         return ZoneAnswer(
-            code, authority=authority, services=services, depends_on_all=depends_on_all
+            code,
+            authority=self._soa(domain),
+            services=services,
+            depends_on_all=depends_on_all,
         )
 
     # The domain itself, machines and reverse lookups

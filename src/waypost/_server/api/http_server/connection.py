@@ -233,7 +233,8 @@ class HttpConnection(asyncio.Protocol):
         """Close the connection if it has been idle for too long, or schedule the next check."""
         left_s = IDLE_MS / 1000
         if not self._requests:
-            left_s -= monotonic() - self.active_at_s
+            idle_s = monotonic() - self.active_at_s
+            left_s -= idle_s
         if left_s > 0:
             self._idle_timer = self._loop.call_later(left_s, self._check_idle)
         else:

@@ -311,6 +311,19 @@ class ApiDispatcher:
             request.namespace = access.namespace
             return access
 
+        access = self._check_credentials(request, api, token_hashes)
+
+        # The exact type excludes the subclass ``OperatorPrincipal``. An operator's token depends on
+        # the cluster secret, whose changes ``_access_version`` does not track.
+        is_cacheable = type(access.principal) is Principal and access.principal.has_token
+        if is_cacheable and not bypasses_cache and not client.info.insecure_reason:
+            client.cached = cache_key, access
+        return access
+
+    def _check_credentials(
+        self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]
+    ) -> _Access:
+        """Authenticate a request without the connection's cache, and set its namespace."""
         principal = self._principal_of(request, api, token_hashes)
         request.namespace = self._namespace_of(request, principal)
         grants = None if principal is None else principal.identity.grants
@@ -319,14 +332,7 @@ class ApiDispatcher:
         api_principal = None
         if principal is not None and principal.is_limited:
             api, api_principal = self._filtered_for(principal, api)
-        access = _Access(principal, grants, account, request.namespace, api, api_principal)
-
-        # The exact type excludes the subclass ``OperatorPrincipal``. An operator's token depends on
-        # the cluster secret, whose changes ``_access_version`` does not track.
-        is_cacheable = type(principal) is Principal and principal.has_token
-        if is_cacheable and not bypasses_cache and not client.info.insecure_reason:
-            client.cached = cache_key, access
-        return access
+        return _Access(principal, grants, account, request.namespace, api, api_principal)
 
     def _principal_of(
         self, request: Request, api: AnyApi, token_hashes: Sequence[bytes]

@@ -41,7 +41,11 @@ class PathRoutes[RouteT: AnyRoute]:
         parts = _PARAMETER.split(self.path)
         expression = ""
         for position, part in enumerate(parts):
-            expression += f"({patterns.get(part, _SEGMENT)})" if position % 2 else re.escape(part)
+            is_parameter = position % 2 == 1
+            if is_parameter:
+                expression += f"({patterns.get(part, _SEGMENT)})"
+            else:
+                expression += re.escape(part)
         return expression
 
 

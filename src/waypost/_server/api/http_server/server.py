@@ -148,10 +148,8 @@ class HttpServer:
             listener = listen(self._host, port)
 
         listeners = [listener, *listen_on_loopback(*listener.getsockname()[:2])]
-        for bound in listeners:  # Accepted connections inherit these options.
-            bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if hasattr(socket, "TCP_USER_TIMEOUT"):
-                bound.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS)
+        for bound in listeners:
+            _set_options(bound)
         return listeners
 
     async def stop(self) -> None:
@@ -187,3 +185,10 @@ class HttpServer:
 
         while self._servers:
             await self._servers.pop().wait_closed()
+
+
+def _set_options(listener: socket.socket) -> None:
+    # Accepted connections inherit these options from the listening socket.
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, UNREAD_MS)

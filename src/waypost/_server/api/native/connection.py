@@ -123,8 +123,12 @@ class NativeConnection(FramedConnection):
             self._is_reading = False
             assert self.transport is not None
             self.transport.pause_reading()
-        elif self.handler.is_handshake_done or not self._divert_first_frames(frames):
+        elif self.handler.is_handshake_done:
             self._take(frames)
+        else:
+            is_diverted = self._divert_first_frames(frames)
+            if not is_diverted:
+                self._take(frames)
 
         has_size_changed = self._reader.unfinished_bytes != self._unfinished_bytes
         if has_size_changed and self.handler.is_handshake_done:
@@ -228,11 +232,11 @@ class NativeConnection(FramedConnection):
 
         if not frames:
             return False
-        return (
-            self._hand_over_peer(frames[0])
-            or self._reject_if_full()
-            or self._open_tunnel(frames[0])
-        )
+        if self._hand_over_peer(frames):
+            return True
+        if self._reject_if_full():
+            return True
+        return self._open_tunnel(frames[0])
 
     def _open_tunnel(self, frame: Frame) -> bool:
         """Pass the connection to another API if an agent asks for a tunnel.
@@ -271,14 +275,14 @@ class NativeConnection(FramedConnection):
         agent.require_grant()
         return agent
 
-    def _hand_over_peer(self, frame: Frame) -> bool:
+    def _hand_over_peer(self, frames: list[Frame]) -> bool:
         """Handle a first frame from another cluster node. Return False for any other frame."""
         peers = self._node.peers
         transport = self.transport
         if transport is None:
             return False
 
-        kind, frame_id, body = frame
+        kind, frame_id, body = frames[0]
         if kind == PEER_HELLO:
             self._leave()
             peers.accept(transport, body)

@@ -443,6 +443,10 @@ def _welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
     """Describe the node, the cluster and the connection's settings to a client."""
     node = requester.node
     principal = requester.principal
+    token_left_ms = 0 if principal is None else left_ms(node, principal.until_ms)
+    cut_off_ms = node.age_ms if node.is_cut_off else 0
+    public_host = node.settings.public_host if is_loopback(requester.address) else ""
+    traffic_interval_ms = requester.features.traffic.interval_ms if hello.traffic else 0
 
     return wire.Welcome(
         version=min(hello.version, wire.PROTOCOL_VERSION),
@@ -453,11 +457,11 @@ def _welcome(requester: Requester, hello: wire.Hello) -> wire.Welcome:
         deadline_ms=wire.DEADLINE_MS,
         members=requester.connection.addresses,
         leader=node.leader,
-        token_left_ms=0 if principal is None else left_ms(node, principal.until_ms),
+        token_left_ms=token_left_ms,
         sites=requester.reads.site_names,
-        stale_ms=node.age_ms if node.is_cut_off else 0,
-        public_host=node.settings.public_host if is_loopback(requester.address) else "",
-        traffic_ms=requester.features.traffic.interval_ms if hello.traffic else 0,
+        stale_ms=cut_off_ms,
+        public_host=public_host,
+        traffic_ms=traffic_interval_ms,
         namespace=identity_namespace(principal),
         has_namespaces=node.catalog.identities.has_namespaces,
         site=node.settings.site,

@@ -85,7 +85,8 @@ class Requester:
         self.connection.client_info.require_tls(principal)
         if principal is None:
             # Once authentication is enforced, even a client without a token gets a principal.
-            if principal_of(self.node, "") is not None:
+            is_enforced = principal_of(self.node, "") is not None
+            if is_enforced:
                 raise Unavailable(
                     "This registry now requires authentication. Reconnect with a token."
                 )

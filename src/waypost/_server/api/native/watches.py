@@ -77,7 +77,8 @@ class _ServiceRuleSender:
         """
         catalog = self._reads.catalog
         is_shown = catalog.shows(self._service)
-        if revision > self._reads.revision:
+        is_client_ahead = revision > self._reads.revision
+        if is_client_ahead:
             return
 
         rule = catalog.routing(self._service) if is_shown else None
@@ -387,7 +388,8 @@ class NativeWatches:
             )
 
         for watch in self._open.values():
-            if watch.filtering_grants is None:
+            is_filtered = watch.filtering_grants is not None
+            if not is_filtered:
                 _require_watching(reads, principal, watch.watcher.service)
             elif watch.filtering_grants != principal.identity.grants or not principal.is_limited:
                 # The watch is filtered by grants that no longer apply, so it must restart.
@@ -552,9 +554,11 @@ class NativeWatches:
         """Send pending updates for each watch until none are left or the write buffer is full."""
         self._is_catching_up = False
         for watch in list(self._open.values()):
-            if self._connection.is_slow:
+            is_write_buffer_full = self._connection.is_slow
+            if is_write_buffer_full:
                 break
-            if watch.is_behind and not scheduler().has_time():
+            has_unsent_updates = watch.is_behind
+            if has_unsent_updates and not scheduler().has_time():
                 self._catch_up_soon()
                 break
 

@@ -161,7 +161,8 @@ async def overview(call: Call) -> Response:
     limit = call.query.number("limit", 50)
     name = call.query.one("name").strip()
     order = call.query.choice("order", ORDERS, "health")
-    filters = None if query == Query(health="any") else query
+    is_unfiltered = query == Query(health="any")
+    filters = None if is_unfiltered else query
     offset = call.query.number("offset")
 
     diagnostics = call.features.diagnostics

@@ -65,7 +65,8 @@ def _field_error(message: str, kind: type[msgspec.Struct]) -> Invalid:
 
     field = path or "body"
     wrong = _WRONG_VALUE.fullmatch(text)
-    if wrong and (allowed := get_args(_type_at(path, kind))):
+    allowed = get_args(_type_at(path, kind)) if wrong else ()
+    if wrong and allowed:
         why = none_of(wrong["value"], sorted(allowed))
         return Invalid(f"The field {field!r} is invalid. {why}", field=field)
 

@@ -287,10 +287,12 @@ async def _encoded_instances(call: Call, rows: list[Row]) -> _PartsAndEtag:
     """Encode the catalog's rows as a JSON array of instances. A large array is cached."""
 
     async def build() -> tuple[_PartsAndEtag, int]:
+        """Return the value for the cache, and its size in bytes."""
         cache = encodings()
         instances = (cache.call(_encode_instance, row) for row in rows)
         parts = compacted(await json_array(instances))
-        return (parts, etag(parts)), sum(map(len, parts))
+        size = sum(map(len, parts))
+        return (parts, etag(parts)), size
 
     if not is_large(rows):
         encoded, _size = await build()

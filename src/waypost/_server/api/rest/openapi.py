@@ -132,7 +132,7 @@ def _operation_schema(operation: Operation, schema_refs: dict[Any, Any]) -> dict
         "content": {PROBLEM_TYPE: {"schema": schema_refs[Problem]}},
     }
 
-    in_path = [_path_parameter(name) for name in re.findall(r"{(\w+)}", operation.path)]
+    in_path = [_path_parameter(name) for name in _path_parameter_names(operation.path)]
     # OpenAPI cannot express ``meta.*``.
     in_query = [
         _query_parameter(parameter)
@@ -164,6 +164,10 @@ def _response(status: int, kind: Any, schema_refs: dict[Any, Any]) -> dict[str, 
     elif kind is not None:
         response["content"] = {"application/json": {"schema": schema_refs[kind]}}
     return response
+
+
+def _path_parameter_names(path: str) -> list[str]:
+    return re.findall(r"{(\w+)}", path)
 
 
 def _path_parameter(name: str) -> dict[str, Any]:

@@ -75,7 +75,8 @@ async def _cached_servers(call: Call, reads: ReadView, name: ServiceName) -> lis
         )
         # Traefik rejects an empty object, so each service states one of the defaults.
         parts = await json_array(servers, b'"passHostHeader":true,"servers":[')
-        return parts, sum(map(len, parts))
+        size = sum(map(len, parts))
+        return parts, size
 
     # The key is a hash of the inputs, so the value is valid for any site and principal. It never
     # becomes outdated either, so its version is a constant.

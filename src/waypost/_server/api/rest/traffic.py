@@ -142,7 +142,8 @@ async def put_override(call: Call, body: OverrideBody) -> Response:
 
 
 async def drop_override(call: Call) -> Response:
-    return await _override(call, OperatorValues(), reset=get_args(OverrideField))
+    all_fields = get_args(OverrideField)
+    return await _override(call, OperatorValues(), reset=all_fields)
 
 
 async def set_weight(call: Call, body: WeightBody) -> Response:

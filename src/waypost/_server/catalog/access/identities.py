@@ -380,11 +380,12 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
     for resource in resources:
         catalog.owners.release(resource)
 
-    for kind, resource_id in resources:
+    for resource in resources:
+        kind, resource_id = resource
         if kind == LOCK_SESSION:
             close_lock_session(catalog, CloseLockSession(resource_id))
-        elif service := catalog.services.by_name.get(kind):  # An instance is (service, id).
-            remove(catalog, service, service[resource_id], "its identity was revoked")
+        else:
+            _remove_if_instance(catalog, resource)
 
     for kind, resource_id in resources:
         # End only the identity's own client sessions. A lease is a session too, but it belongs to
@@ -394,6 +395,14 @@ def end_resources(catalog: Catalog, name: str, resources: list[Resource]) -> Non
 
     overrides.drop_unused(catalog, resources)
     overrides.drop_host_drains(catalog, resources)
+
+
+def _remove_if_instance(catalog: Catalog, resource: Resource) -> None:
+    """Remove a resource if it is an instance, which is named by (service name, instance id)."""
+    service_name, instance_id = resource
+    service = catalog.services.by_name.get(service_name)
+    if service:
+        remove(catalog, service, service[instance_id], "its identity was revoked")
 
 
 def log_out(catalog: Catalog, command: LogOut) -> Outcome:
@@ -410,8 +419,10 @@ def set_access(catalog: Catalog, command: SetAccess) -> Outcome:
         was_access_ever_changed = table.revision != 0
         if was_access_ever_changed:
             return 0
-    elif command.is_enforced and (refused := _refusal_of_enforcement(catalog, command)):
-        return refused
+    elif command.is_enforced:
+        refused = _refusal_of_enforcement(catalog, command)
+        if refused:
+            return refused
 
     if table.is_enforced != command.is_enforced:
         table.is_enforced = command.is_enforced

@@ -91,6 +91,8 @@ NEEDS_TOKEN: Final = (
     "Get a token from 'waypost allow'. For Waypost clients, set $WAYPOST to the entire connection "
     "string that it prints. Over HTTP, send the header 'Authorization: Bearer TOKEN'."
 )
+# The description of a command that has no rule, and therefore requires an admin.
+_ADMIN_ACTION: Final = "perform this admin operation"
 
 _SHOWN_NAME_MAX: Final = 200  # The characters of a client's service name that an error shows.
 
@@ -377,7 +379,8 @@ _OPEN_UNTIL_ENFORCED: Final = _INTERNAL.union(COMMAND_RULES, get_args(TrustComma
 def needs_identity(commands: list[Command], *, is_enforced: bool) -> bool:
     """Return True if a registry with access control refuses the commands without an identity."""
     allowed_without_identity = _INTERNAL if is_enforced else _OPEN_UNTIL_ENFORCED
-    return not allowed_without_identity.issuperset(map(type, commands))
+    are_all_allowed = allowed_without_identity.issuperset(map(type, commands))
+    return not are_all_allowed
 
 
 class OperationDenied(Denied):
@@ -437,8 +440,9 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
 def what_it_does(command: Command) -> str:
     """Describe a command for an error message, for example "write the key 'a'"."""
     rule = COMMAND_RULES.get(type(command))
-    action = rule.action.format(_target_of(command)) if rule else "perform this admin operation"
-    if mirrored := mirrored_services(command):
+    mirrored = mirrored_services(command)
+    action = _ADMIN_ACTION if rule is None else rule.action.format(_target_of(command))
+    if mirrored:
         return f"{action} with an alias check of {mirrored[0][:_SHOWN_NAME_MAX]!r}"
     return action
 

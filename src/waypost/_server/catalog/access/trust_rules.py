@@ -190,9 +190,7 @@ def _under_new_rule(
     # does not show whether the rule still accepts the certificate's holder.
     stamp = catalog.stamp() if _may_narrow(before, rule) else identity.stamp
     changed = Identity(identity.name, grants, generation, valid, expired, stamp=stamp)
-
-    has_overdue_token = any(token.until_ms <= catalog.now_ms for token in changed.credentials)
-    return with_expiry(catalog, changed) if has_overdue_token else changed
+    return _with_overdue_tokens_expired(catalog, changed)
 
 
 def _subject_of(identity: Identity) -> str:
@@ -221,6 +219,11 @@ def _conditions(rule: TrustRule) -> object:
 def _may_narrow(old: TrustRule, new: TrustRule) -> bool:
     """Return True if the new rule may refuse a JWT that the old one accepts."""
     return may_widen(new, old)  # A change narrows a rule if undoing it would widen the rule.
+
+
+def _with_overdue_tokens_expired(catalog: Catalog, identity: Identity) -> Identity:
+    has_overdue_token = any(token.until_ms <= catalog.now_ms for token in identity.credentials)
+    return with_expiry(catalog, identity) if has_overdue_token else identity
 
 
 class _TokenReview:

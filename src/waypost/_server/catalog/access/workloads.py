@@ -64,25 +64,17 @@ def log_in(catalog: Catalog, command: LogIn) -> Outcome:
     if command.precedents:
         table.rules[rule.name] = _with_precedents(rule, command.precedents)
 
-    before = table.by_name.get(name)
-    if before is None:
-        generation = catalog.next_serial()
-        workload = Identity(name, command.grants, generation, (token,), stamp=catalog.stamp())
+    if name in table.by_name:
+        workload = _renewed_workload(catalog, command, token)
     else:
-        # A new generation makes the identity's writes in progress fail. Avoid that while other
-        # tokens are valid.
-        generation = before.generation if before.credentials else catalog.next_serial()
-        tokens = (*before.credentials, token)
-        workload = Identity(
-            name, command.grants, generation, tokens, before.expired, stamp=before.stamp
-        )
+        workload = _new_workload(catalog, command, token)
     table.put(workload)
     table.revision = catalog.revision
     # ``next_end_ms`` is the earliest expiry of any token, or 0 if no token expires.
     table.next_end_ms = min(table.next_end_ms or command.until_ms, command.until_ms)
 
     # Attribute the login, with its outcome 0, to the identity that it has created or renewed.
-    author = ActFor(name, generation, catalog.services.author.protocol, command.address)
+    author = ActFor(name, workload.generation, catalog.services.author.protocol, command.address)
     catalog.applied.attributed.append((author, [command], [0]))
     return 0
 
@@ -94,6 +86,22 @@ def _with_precedents(rule: TrustRule, added: tuple[str, ...]) -> TrustRule:
     """
     distinct = tuple(dict.fromkeys(rule.precedents + added))
     return replace(rule, precedents=distinct[-PRECEDENTS_MAX:])
+
+
+def _new_workload(catalog: Catalog, command: LogIn, token: Credential) -> Identity:
+    generation = catalog.next_serial()
+    return Identity(command.name, command.grants, generation, (token,), stamp=catalog.stamp())
+
+
+def _renewed_workload(catalog: Catalog, command: LogIn, token: Credential) -> Identity:
+    before = catalog.identities.by_name[command.name]
+    # A new generation makes the identity's writes in progress fail. Avoid that while other tokens
+    # are valid.
+    generation = before.generation if before.credentials else catalog.next_serial()
+    credentials = (*before.credentials, token)
+    return Identity(
+        command.name, command.grants, generation, credentials, before.expired, stamp=before.stamp
+    )
 
 
 def login_shortage(table: IdentityTable, name: str, token: Credential) -> str:

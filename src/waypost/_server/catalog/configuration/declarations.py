@@ -274,10 +274,9 @@ def _plan_entry(
 
     owner = catalog.declarations.sources.get(key)
     if command.takes_over and owner is not None:
-        if not applicant.may_take(owner):
-            return _refused(key, _conflict(command, owner, applicant))
-        if owner.name != command.source and (refused := _refusal_of_deployed(catalog, key, owner)):
-            return refused
+        refusal = _refusal_of_takeover(catalog, command, applicant, key, owner)
+        if refusal is not None:
+            return refusal
 
     before = stored_entry(catalog, key, entry)
     written = entry.as_written if isinstance(entry, DeclaredService) else entry
@@ -295,6 +294,17 @@ def _plan_entry(
     if other_owner is not None and not command.takes_over:
         return _refused(key, _conflict(command, other_owner, applicant))
     return EntryChange(*key, "add" if before is None else "change", other_owner)
+
+
+def _refusal_of_takeover(
+    catalog: Catalog, command: Apply, applicant: Applicant, key: EntryKey, owner: EntrySource
+) -> Refused | None:
+    """Return a refusal if a command must not take an entry over from its present owner."""
+    if not applicant.may_take(owner):
+        return _refused(key, _conflict(command, owner, applicant))
+    if owner.name != command.source:
+        return _refusal_of_deployed(catalog, key)
+    return None
 
 
 def _plan_stale(
@@ -320,17 +330,18 @@ def _plan_stale(
         yield EntryChange(*key, action, None if is_own else source)
 
 
-def _refusal_of_deployed(catalog: Catalog, key: EntryKey, source: EntrySource) -> Refused | None:
+def _refusal_of_deployed(catalog: Catalog, key: EntryKey) -> Refused | None:
     """Return a refusal if an entry's source still runs its program, which would then run twice."""
     kind, name = key
-    stored = catalog.applications.get(source.name)  # The record of what a deploy has started.
+    source_name = catalog.declarations.sources[key].name
+    stored = catalog.applications.get(source_name)  # The record of what a deploy has started.
     if stored is None or kind not in NAMED_KINDS:
         return None
 
     for program in stored.record.programs.values():
         if program.service == name and program.machines:
             message = (
-                f"{source.name!r} still runs this program. First deploy {source.name!r} without "
+                f"{source_name!r} still runs this program. First deploy {source_name!r} without "
                 "it, or end that application with 'waypost deploy --remove'."
             )
             return _refused(key, Refused(Rejected.code, message))
@@ -386,8 +397,10 @@ def _refusal_of_result(
     """Return a refusal if the state after all changes would break a rule of the catalog."""
     tally = _Tally(catalog, command)
     # Count the removals first, so that they make room for the additions.
-    for change in sorted(changes, key=lambda change: change.action != "remove"):
-        if refused := tally.count(change):
+    removed_first = sorted(changes, key=lambda change: change.action != "remove")
+    for change in removed_first:
+        refused = tally.count(change)
+        if refused is not None:
             return _refused(change.key, refused)
 
     enforced = (name for name, service in command.services.items() if service.mtls == "enforced")

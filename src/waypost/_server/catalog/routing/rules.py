@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from waypost._base.protocol.access.mutual_tls import has_mutual_tls
 from waypost._base.protocol.native.commands import (
     ActFor,
+    Command,
     Outcome,
     Refused,
     SetMutualTls,
@@ -102,7 +103,8 @@ def _refusal_of_write(catalog: Catalog, command: SetRouting) -> Refused | None:
         )
 
     changes_split = command.cas is None
-    if changes_split and (rollout := current.active_rollout):
+    rollout = current.active_rollout
+    if changes_split and rollout:
         return Refused(
             Rejected.code,
             f"Version {rollout.version} of {service!r} is being rolled out. Wait for the verdict, "
@@ -253,7 +255,9 @@ def _record_change(
     if by.is_node:
         # No client's write reports this change, so report it as a write without an identity.
         writer = ActFor(name="", generation=0)
-        applied.attributed.append((writer, [SetRouting(service, rule)], [_CHANGED]))
+        commands: list[Command] = [SetRouting(service, rule)]
+        outcomes: list[Outcome] = [_CHANGED]
+        applied.attributed.append((writer, commands, outcomes))
 
 
 @contextmanager

@@ -220,7 +220,7 @@ def _service_frames(services: Iterable[ServiceEntry]) -> Iterator[Frame]:
         rows = service.rows.values()
         # Most services fit in one frame, and splitting would cost more than encoding them.
         fits = 0 < len(rows) <= ROWS_PER_FRAME and sum(map(len, rows)) <= _BYTES_PER_FRAME
-        batches = (rows,) if fits else _split_by_size(rows, lambda batch: map(len, batch))
+        batches = (rows,) if fits else _split_by_size(rows, _record_sizes)
         for batch in batches:
             yield frames.Records(service.name, service.revision, _join_as_array(batch))
 
@@ -277,6 +277,10 @@ def _split_by_size[Row](
             del batch[:end]
         if batch:
             yield batch
+
+
+def _record_sizes(records: list[bytes]) -> Iterable[int]:
+    return map(len, records)
 
 
 def _pair_sizes(pairs: list[Pair]) -> Iterable[int]:

@@ -219,13 +219,8 @@ class KeyTable:
             self._latest.insert(number + 1, 0)
 
     def drop(self, key: str, revision: Revision) -> None:
-        if key in self._by_key:
-            number = bisect_right(self._starts, key) - 1
-            chunk = self._writable_chunk(number)
-            self._unindex(chunk.pop(bisect_left(chunk, key, key=_key_of)))
-            if not chunk:
-                del self._chunks[number], self._starts[number], self._latest[number]
-
+        if self.find(key) is not None:
+            self._remove_key(key)
             self.revision = revision
             self._add_tombstone(key, revision)
 
@@ -276,6 +271,13 @@ class KeyTable:
         for pair in removed:
             self._unindex(pair)
         return removed
+
+    def _remove_key(self, key: str) -> None:
+        number = bisect_right(self._starts, key) - 1
+        chunk = self._writable_chunk(number)
+        self._unindex(chunk.pop(bisect_left(chunk, key, key=_key_of)))
+        if not chunk:
+            del self._chunks[number], self._starts[number], self._latest[number]
 
     def _writable_chunk(self, number: int) -> list[Pair]:
         """Return a chunk for modification, copying it first if a snapshot is in progress."""

@@ -97,7 +97,9 @@ def bound_check(service: ServiceName, check_id: str) -> str:
 def split_check(reference: str) -> tuple[ServiceName | None, str]:
     """Return the service and the id of a check reference. The service is None for a plain id."""
     service, separator, check_id = reference.rpartition(_SEPARATOR)
-    return (service if separator else None), check_id
+    if not separator:
+        return None, check_id
+    return service, check_id
 
 
 def depends_on(lock_session: LockSession | OpenLockSession) -> list[str]:

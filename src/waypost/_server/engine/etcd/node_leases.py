@@ -149,7 +149,8 @@ class NodeLeases:
 
         disappeared = set(self.alive)
         for kv in living.kvs:
-            disappeared.discard(self._mark_alive(kv))
+            name = self._mark_alive(kv)
+            disappeared.discard(name)
         for name in sorted(disappeared):
             self._mark_lost(name)
         self._on_change()

@@ -39,10 +39,13 @@ _OPERATIONS: Final = 100
 
 _TIMEOUT_S: Final = 5.0  # For each check. It matches the timeout of real writes (`WRITE_S`).
 
-# By the alarm's type in etcd's API, which is 1 for NOSPACE and 2 for CORRUPT.
+# The types of an alarm in etcd's API.
+_NO_SPACE: Final = 1
+_CORRUPT: Final = 2
+
 _ALARMS: Final = {
-    1: "The etcd database is full. Compact and defragment it, then disarm the alarm.",
-    2: "The etcd members have inconsistent data (CORRUPT alarm). Repair etcd first.",
+    _NO_SPACE: "The etcd database is full. Compact and defragment it, then disarm the alarm.",
+    _CORRUPT: "The etcd members have inconsistent data (CORRUPT alarm). Repair etcd first.",
 }
 
 

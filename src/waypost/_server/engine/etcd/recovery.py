@@ -51,9 +51,8 @@ _POLL_S: Final = 1.0
 
 def log_loss(stored_log: LogContents, failed: FailedEntry) -> None:
     """Log the writes that a recovery discards."""
-    discarded = [
-        payload for index, payload in _batches(stored_log).items() if index >= failed.index
-    ]
+    batches = _batches(stored_log)
+    discarded = [payload for index, payload in batches.items() if index >= failed.index]
     for line in describe_loss(discarded):
         log.error("%s", line)
 
@@ -205,16 +204,17 @@ def _failure_in(stored_log: LogContents) -> FailedEntry | None:
 
 def _batches(stored_log: LogContents) -> dict[int, bytes]:
     """Return the payloads of the batches that are not empty, by log index."""
-    return {
-        _index_of(stored_log, entry.version): entry.payload
-        for entry in stored_log.entries
-        if entry.kind == KIND_BATCH and entry.payload
-    }
+    batches: dict[int, bytes] = {}
+    for entry in stored_log.entries:
+        if entry.kind == KIND_BATCH and entry.payload:
+            batches[_index_of(stored_log, entry.version)] = entry.payload
+    return batches
 
 
 def _index_of(stored_log: LogContents, version: int) -> int:
     """Convert a version of the head key to a log index. Version 1 is the epoch's initial state."""
-    return stored_log.init.previous_index + version - 1
+    initial_index = stored_log.init.previous_index
+    return initial_index + version - 1
 
 
 def _state_before(stored_log: LogContents, end: int) -> Catalog:

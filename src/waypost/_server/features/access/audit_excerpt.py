@@ -1,7 +1,7 @@
 """Reduce the audit log to one namespace, for a viewer of that namespace."""
 
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
@@ -10,6 +10,8 @@ from waypost._base.protocol.native.applications import environment_of
 from waypost._base.protocol.native.declarations import NAMED_KINDS
 from waypost._server.registry.auth.visible_identities import VisibleIdentities
 from waypost.model import namespace_of
+
+_WITNESS_FIELDS: Final = ("decided_by", "named_witnesses")
 
 
 def excerpt(
@@ -38,7 +40,7 @@ def _actions_in(
             if operations := _actions_in(action["operations"], namespace, identities):
                 shown.append(action | {"operations": operations})
         elif action["what"] == AUDIT_GAPS or _namespace_of(action) == namespace:
-            for field in ("decided_by", "named_witnesses"):
+            for field in _WITNESS_FIELDS:
                 if field in action:
                     action[field] = [identities.name_of(name) for name in action[field]]
             shown.append(action)

@@ -75,6 +75,7 @@ SHA256_BYTES: Final = 32
 
 # One hour suffices to set up a machine, and limits the risk of a leaked invite.
 INVITE_MS: Final = 3_600_000
+_ONE_MINUTE_MS: Final = 60_000
 
 # How long a listing waits for the quorum before it shows what this node knows.
 _CATCH_UP_S: Final = 1.0
@@ -405,14 +406,19 @@ class IdentityOperations:
         command = self._command_of(request)
         await self.in_use.require_harmless(command, anyway=request.anyway)
 
-        warning = await self._rotation_warning(request) if request.ms else ""
+        warning = ""
+        if request.ms:
+            warning = await self._rotation_warning(request, overlap_ms=request.ms)
         return _Result(await self._commit(command), warning=warning)
 
     async def _revoke(self, request: AccessRequest) -> _Result:
         """Revoke an identity. The outcome is the number of removed instances."""
         outcome = await self._commit(self._command_of(request))
-        # A built-in identity only loses its grants, and that command's outcome is not a count.
-        return _Result(0 if _revokes_built_in(request) else outcome)
+        if _revokes_built_in(request):
+            # A built-in identity only loses its grants. That command removes no instances, and its
+            # outcome is not a count.
+            return _Result(outcome=0)
+        return _Result(outcome)
 
     async def _commit(self, *commands: Command) -> int:
         """Write commands to the log, and return their highest outcome. Raise if one is refused."""
@@ -422,7 +428,7 @@ class IdentityOperations:
     def _command_of(self, request: AccessRequest) -> Command:
         return _validated_command(request, has_operators=bool(self._node.fingerprint))
 
-    async def _rotation_warning(self, request: AccessRequest) -> str:
+    async def _rotation_warning(self, request: AccessRequest, *, overlap_ms: int) -> str:
         """List the clients that still use an old token, and the tokens that stay valid."""
         identity = self._node.catalog.identities.by_name.get(request.name)
         if identity is None:
@@ -437,7 +443,7 @@ class IdentityOperations:
         sentences = list[str]()
         lines = await self.in_use.affected_by(Loss(tokens=ending_tokens), may_wait=False)
         if lines:
-            overlap = format_time_left(max(request.ms, 60_000))  # Never print "0 min".
+            overlap = format_time_left(max(overlap_ms, _ONE_MINUTE_MS))  # Never print "0 min".
             sentences.append(
                 f"The previous tokens end within {overlap}. Give the new one to these "
                 f"clients: {'; '.join(lines)}."

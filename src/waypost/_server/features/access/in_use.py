@@ -93,7 +93,8 @@ def _loss_of(before: Catalog, command: Command) -> Loss:
     """Return the access that an admin's command would take away, without changing the catalog."""
     after = _copy_access(before)
     after.services.author = Author("", OPERATOR, "")
-    if isinstance(COMMANDS[type(command)](after, command), Refused):
+    apply = COMMANDS[type(command)]
+    if isinstance(apply(after, command), Refused):
         return Loss()  # The write will report the reason.
 
     ended_tokens = {

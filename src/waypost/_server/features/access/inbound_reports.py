@@ -133,7 +133,10 @@ class InboundReports:
             received = reports.pop((service, instance.id), None)
             # The incarnation shows whether the report is from the instance's current process.
             is_current = received and received.report.incarnation == instance.incarnation
-            yield Reported(instance, received if is_current and has_mutual_tls(instance) else None)
+            if is_current and has_mutual_tls(instance):
+                yield Reported(instance, received)
+            else:
+                yield Reported(instance, received=None)
 
         # A lost instance cannot still serve if a registered one has its address.
         for key, (instance, _) in list(self._lost.get(service, {}).items()):
@@ -194,7 +197,8 @@ class InboundReports:
             return
 
         for service, kind, _author, row in applied.entry.changes:
-            if kind != "down" or not self.is_used_by(service):
+            is_removal = kind == "down"
+            if not is_removal or not self.is_used_by(service):
                 continue
 
             record = unpack(row)

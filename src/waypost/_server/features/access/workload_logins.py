@@ -209,12 +209,15 @@ class WorkloadLogins:
         for stored in reversed(entry.credentials if entry else ()):
             if stored.claims not in (claims, {}):  # A token without claims fits every subject.
                 continue
-            # Derive the token again. It differs if the stored one is not shared.
-            period_start_ms = stored.until_ms - _span_ms(rule)
-            token, _ = self._shared_token(rule, identity, stored.claims, period_start_ms)
-            if sha256_of(token) == stored.sha256:
+            if token := self._token_if_shared(rule, identity, stored):
                 return token
         return ""
+
+    def _token_if_shared(self, rule: TrustRule, identity: str, stored: Credential) -> str:
+        """Derive the token of a stored credential again. Return "" if it is not a shared one."""
+        period_start_ms = stored.until_ms - _span_ms(rule)
+        token, _ = self._shared_token(rule, identity, stored.claims, period_start_ms)
+        return token if sha256_of(token) == stored.sha256 else ""
 
     def _shared_token(
         self, rule: TrustRule, identity: str, claims: Claims, now_ms: int

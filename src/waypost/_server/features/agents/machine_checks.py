@@ -226,4 +226,9 @@ def _is_reported_as_failed(state: CheckState) -> bool:
 
 
 def _run_by_agent(name: NodeName, states: list[CheckState]) -> list[CheckState]:
-    return [state for state in states if agent_of(state.check)[0] == name]
+    probed = list[CheckState]()
+    for state in states:
+        agent, _origin = agent_of(state.check)
+        if agent == name:
+            probed.append(state)
+    return probed

@@ -99,11 +99,10 @@ class _ChangeSummary:
 
 
 def _may_revoke_access(applied: Applied) -> bool:
-    return any(
-        isinstance(command, _REVOKING)
-        for _, commands, _ in applied.attributed
-        for command in commands
-    )
+    for _, commands, _ in applied.attributed:
+        if any(isinstance(command, _REVOKING) for command in commands):
+            return True
+    return False
 
 
 class ForwardingAgent(msgspec.Struct, frozen=True):

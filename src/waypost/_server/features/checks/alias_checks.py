@@ -7,6 +7,7 @@ evaluated again whenever its target's service changes.
 
 import asyncio
 from collections.abc import Callable, Iterable
+from typing import NamedTuple
 
 from waypost._base.protocol.health_checks import CheckState, CheckStatus, alias_target, worst
 from waypost._client.probes.probe_result import ProbeResult
@@ -18,6 +19,11 @@ from waypost._server.indexes import discard_from
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively
 from waypost.model import Health, Record, ServiceName
+
+
+class _TargetState(NamedTuple):
+    health: Health
+    is_suspect: bool
 
 
 def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
@@ -45,7 +51,7 @@ def result_of_alias(catalog: Catalog, state: CheckState) -> ProbeResult:
     return ProbeResult(status, output, is_silent=is_suspect and is_usable)
 
 
-def _state_without_node_checks(target: Record, own: CheckedInstance) -> tuple[Health, bool]:
+def _state_without_node_checks(target: Record, own: CheckedInstance) -> _TargetState:
     """Return an instance's health and whether it is suspect, by its own checks and its session."""
     # A silent check at first only makes the instance suspect. It counts toward the health once the
     # silence has lasted too long, which ``is_evicted`` records.
@@ -58,7 +64,7 @@ def _state_without_node_checks(target: Record, own: CheckedInstance) -> tuple[He
             counted_checks.append(check)
 
     health, _reason = worst(declared=own.declared, why="", checks=counted_checks)
-    return health, has_recent_silence or has_silent_session(target)
+    return _TargetState(health, is_suspect=has_recent_silence or has_silent_session(target))
 
 
 class AliasChecks:

@@ -124,17 +124,24 @@ class ProbeScheduler:
         self.probe_in(entry, next_s(check, self._random.random()))
 
         if check.registered_from.startswith(BY_AGENT):
-            # An agent on the target's machine probes the check, which fails if that agent is gone.
-            if not is_served_by_its_agent(self._node.catalog, entry.key, check):
-                self.results.take(entry, _NO_AGENT, is_from_catalog=True)
+            self._verify_agent(entry)
         elif check.kind == "alias":
-            # ``take`` ignores results while a write for the check is pending. ``is_late`` makes
-            # ``Results`` evaluate the check again once that write has been committed.
-            entry.is_late = entry.is_proposing
-            result = result_of_alias(self._node.catalog, entry.state)
-            self.results.take(entry, result, is_from_catalog=True)
+            self._evaluate_alias(entry)
         else:
             self._begin_or_queue(entry)
+
+    def _verify_agent(self, entry: RosterEntry) -> None:
+        """Fail a check that an agent on the target's machine probes, if that agent is gone."""
+        if not is_served_by_its_agent(self._node.catalog, entry.key, entry.state.check):
+            self.results.take(entry, _NO_AGENT, is_from_catalog=True)
+
+    def _evaluate_alias(self, entry: RosterEntry) -> None:
+        """Take the result of a check that mirrors another instance's health from the catalog."""
+        # ``take`` ignores results while a write for the check is pending. ``is_late`` makes
+        # ``Results`` evaluate the check again once that write has been committed.
+        entry.is_late = entry.is_proposing
+        result = result_of_alias(self._node.catalog, entry.state)
+        self.results.take(entry, result, is_from_catalog=True)
 
     def _begin_or_queue(self, entry: RosterEntry) -> None:
         times_out = entry.is_slow and entry.state.status == "critical"

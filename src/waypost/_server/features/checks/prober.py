@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from waypost._base.protocol.health_checks import Check, CheckKey, NodeName
+from waypost._base.protocol.health_checks import Check, CheckKey, CheckState, NodeName
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.instances.sessions import has_silent_session
@@ -198,10 +198,14 @@ class Prober:
             return True
         if not result.is_refused:  # A timeout, for example, may well come from the network.
             return False
+        return self._is_refusal_from_target(entry.state)
 
-        # A refusal usually means a crash. But a crash would also end the session that the
-        # instance's process has with the registry, so a session suggests a firewall at first.
-        state = entry.state
+    def _is_refusal_from_target(self, state: CheckState) -> bool:
+        """Return True if a refused connection is attributed to the target, and not to a firewall.
+
+        A refusal usually means a crash. But a crash would also end the session that the instance's
+        process has with the registry, so an existing session suggests a firewall at first.
+        """
         catalog = self._node.catalog
         record = catalog.find(state.service, state.id)
         if record is None:

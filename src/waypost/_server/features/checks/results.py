@@ -157,7 +157,8 @@ class Results:
             return False
 
         # After a restore from a backup, a good result confirms that the instances still exist.
-        return bool(confirmed_by(self._node.catalog, state))
+        instances_to_confirm = confirmed_by(self._node.catalog, state)
+        return bool(instances_to_confirm)
 
     def _keeps_service_down(self, entry: RosterEntry) -> bool:
         """Return True if a failing check belongs to the only instance, and the failure is new."""
@@ -230,7 +231,8 @@ def _has_new_cause(state: CheckState, result: ProbeResult) -> bool:
 
     # Timeouts come first, because the catalog may store a timeout as ``is_silent`` too.
     if state.has_timed_out:
-        if not result.is_slow:
+        times_out_again = result.is_slow
+        if not times_out_again:
             return True
     elif state.is_silent and not result.is_silent:
         return True

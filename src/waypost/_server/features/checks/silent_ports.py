@@ -142,14 +142,20 @@ class ExpiredPorts:
                 await wakeups().sleep(_ROUND_S)
                 leads = node.writes.can_append and not node.is_cut_off
                 keys = list(node.catalog.services.silent) if leads else []
-                self._ports = {
-                    key: port async for key in cooperatively(keys) if (port := self._port_of(key))
-                }
+                self._ports = await self._ports_of(keys)
 
                 ports = sorted(self._ports.values(), key=lambda port: port.tested_ns)
                 for port in in_turns(ports, lambda port: port.owner)[:PORTS_PER_S]:
                     port.tested_ns = node.clock()
                     group.create_task(self._test(port))
+
+    async def _ports_of(self, keys: list[InstanceKey]) -> dict[InstanceKey, _Port]:
+        ports = dict[InstanceKey, _Port]()
+        async for key in cooperatively(keys):
+            port = self._port_of(key)
+            if port is not None:
+                ports[key] = port
+        return ports
 
     def _port_of(self, key: InstanceKey) -> _Port | None:
         """Return the existing or new tests of an instance, or None if no TTL has expired."""

@@ -11,7 +11,7 @@ sends the instances that it still cannot connect to, the *unreached* ones, to it
 import asyncio
 import contextvars
 from collections.abc import Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -39,6 +39,13 @@ _CHECK_ADDRESS: Final = (
 _decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[InstanceKey]]).decode
 
 
+class _Unreached(NamedTuple):
+    """The instances that one node cannot connect to."""
+
+    keys: list[InstanceKey]
+    received_ns: int
+
+
 class CallFaults:
     """Combines the reported calls with the registry's own address tests."""
 
@@ -46,8 +53,7 @@ class CallFaults:
         self._node = node
         self._reachability = reachability
         self._traffic = traffic
-        # The latest unreached instances of each node, including this one, and their arrival time.
-        self._by_node: dict[str, tuple[list[InstanceKey], int]] = {}
+        self._by_node: dict[str, _Unreached] = {}  # The latest results, including this node's.
         # The instances that any node has recently failed to connect to.
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
         self._channel: Channel
@@ -116,17 +122,17 @@ class CallFaults:
             own = await self._review_failures(failed)
             if own:
                 self._channel.broadcast(msgspec.msgpack.encode((node.name, own)))
-            self._by_node[node.name] = own, node.clock()
+            self._by_node[node.name] = _Unreached(own, node.clock())
             self._merge_results()
 
     def _merge_results(self) -> None:
         """Combine the results of all nodes, and drop those that are two rounds old."""
         self._unreached = {}
-        for sender, (keys, received_ns) in list(self._by_node.items()):
-            if self._node.clock() - received_ns >= 2 * ROUND_S * 1e9:
+        for sender, result in list(self._by_node.items()):
+            if self._node.clock() - result.received_ns >= 2 * ROUND_S * 1e9:
                 del self._by_node[sender]
                 continue
-            for service, instance_id in keys:
+            for service, instance_id in result.keys:
                 self._unreached.setdefault(service, set()).add(instance_id)
 
     async def _review_failures(self, failed: list[InstanceKey]) -> list[InstanceKey]:
@@ -147,7 +153,7 @@ class CallFaults:
 
     async def _take_relayed(self, body: bytes) -> bytes:
         sender, keys = _decode_relayed(body)
-        self._by_node[sender] = keys, self._node.clock()
+        self._by_node[sender] = _Unreached(keys, self._node.clock())
         return b""
 
 

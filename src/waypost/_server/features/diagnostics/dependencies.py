@@ -102,17 +102,19 @@ class Dependencies:
         self, namespace: str, shown_as: Callable[[str], str]
     ) -> Counter[_Edge]:
         """Return every edge with its number of watching processes, which may be 0."""
-        reports = await self._reports.gather("dependencies")
-        watches = [dependency for report in reports for dependency in report.dependencies]
-
         counts = Counter[_Edge]()
-        async for dependency in cooperatively(watches + await self._reported()):
+        async for dependency in cooperatively(await self._watches() + await self._reported()):
             consumer = shown_as(dependency.consumer)
             service = dependency.service
             is_wanted = any(is_in_namespace(namespace, name) for name in (service, consumer))
             if is_wanted and principal_may_inspect(service):
                 counts[consumer, service] += dependency.processes
         return counts
+
+    async def _watches(self) -> list[Dependency]:
+        """Return the open watches of all nodes."""
+        reports = await self._reports.gather("dependencies")
+        return [dependency for report in reports for dependency in report.dependencies]
 
     async def _reported(self) -> list[Dependency]:
         """Return the consumers that have recently reported calls. Every node has all reports."""

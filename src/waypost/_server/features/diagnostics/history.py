@@ -389,7 +389,12 @@ async def deployments_of(catalog: Catalog, service: ServiceName, since_ms: int) 
     last_stopped = ""  # The version of the instance that was removed or replaced most recently.
 
     rows = rows_of(catalog.history, service, catalog.revision)
-    changes = await list_cooperatively(takewhile(lambda change: change[0] > since_ms, rows))
+
+    def is_recent(change: tuple[int, object, object]) -> bool:
+        time_ms, _kind, _row = change
+        return time_ms > since_ms
+
+    changes = await list_cooperatively(takewhile(is_recent, rows))
 
     deployments = deque[Deployment](maxlen=RELEASES_MAX)
     async for time_ms, kind, row in cooperatively(reversed(changes)):

@@ -70,8 +70,11 @@ class RecentIncrease:
         while samples and now_ns - samples[0].at_ns > WINDOW_NS:
             self._before_window = samples.popleft().total
 
-        latest = samples[-1] if samples else None
-        is_due = latest is None or (count != latest.total and now_ns - latest.at_ns >= _SAMPLE_NS)
+        if samples:
+            latest = samples[-1]
+            is_due = count != latest.total and now_ns - latest.at_ns >= _SAMPLE_NS
+        else:
+            is_due = True
         if is_due:
             samples.append(_Sample(now_ns, count))
 
@@ -192,10 +195,17 @@ def _is_short_of_files(limit: int) -> bool:
     free_needed = round((1 - FILES_SHARE) * _FILE_SAMPLES)
     free = 0
     for sample in range(_FILE_SAMPLES, 0, -1):
-        try:
-            os.fstat(limit * sample // _FILE_SAMPLES - 1)
-        except OSError:
+        descriptor = limit * sample // _FILE_SAMPLES - 1
+        if not _is_open(descriptor):
             free += 1
         if free >= free_needed:
             return False
+    return True
+
+
+def _is_open(descriptor: int) -> bool:
+    try:
+        os.fstat(descriptor)
+    except OSError:
+        return False
     return True

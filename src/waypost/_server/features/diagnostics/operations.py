@@ -14,6 +14,7 @@ from waypost._base.protocol.native.diagnostics import (
     Overview,
     PastChanges,
     PastService,
+    PastSplit,
     RecentCalls,
     ServiceDetails,
     ServiceHealth,
@@ -152,16 +153,19 @@ class Diagnostics:
         self._admit_history_query(service)
         catalog = self._node.catalog
         since_ms = self._node.wall_ms() - SLOTS * SLOT_S * 1000
+        splits = await self._past_splits(service, since_ms)
+        return Releases(await deployments_of(catalog, service, since_ms), splits)
 
+    async def _past_splits(self, service: str, since_ms: int) -> list[PastSplit]:
+        """Return the changes to a service's split, from a history page without instance changes."""
         page = await past.with_rules(
-            PastChanges([]),  # The changes to instances are not needed.
-            catalog.rule_history,
+            PastChanges([]),
+            self._node.catalog.rule_history,
             wire.Inspect("history", service, time_ms=since_ms, limit=RELEASES_MAX),
             self._registry.visible().catalog.shows,
             principal_may_inspect,
         )
-        splits = with_visible_authors(page, visible_identities(self._node)).splits
-        return Releases(await deployments_of(catalog, service, since_ms), splits)
+        return with_visible_authors(page, visible_identities(self._node)).splits
 
     def _shows_in(self, namespace: str) -> Callable[[str], bool]:
         """Return a test for the services of a namespace that the principal may see."""

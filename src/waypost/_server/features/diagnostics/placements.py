@@ -138,18 +138,23 @@ class _Comparison:
         if is_move_interrupted:
             program = _on_former_machines(program)
 
-        by_machine = {machine: list[Replica]() for machine in program.machines}
-        for replica in replicas_of(self._catalog, program):
-            by_machine.setdefault(replica.machine, []).append(replica)
-            yield
-
+        by_machine = yield from self._replicas_by_machine(program)
         latest_runs = self._latest_job_runs(program)
+
         placements = list[PlacementHealth]()
         for machine, replicas in by_machine.items():
             latest_run = latest_runs.get(machine)
             placements.append(self._judge(name, program, machine, replicas, latest_run))
             yield
         return placements
+
+    def _replicas_by_machine(self, program: RecordedProgram) -> Steps[dict[str, list[Replica]]]:
+        """Group a program's replicas. A recorded machine without any gets an empty list."""
+        by_machine = {machine: list[Replica]() for machine in program.machines}
+        for replica in replicas_of(self._catalog, program):
+            by_machine.setdefault(replica.machine, []).append(replica)
+            yield
+        return by_machine
 
     def _latest_job_runs(self, program: RecordedProgram) -> dict[str, Run]:
         """Return a job's latest ended run on each machine, or nothing for other programs."""
@@ -287,16 +292,18 @@ def _on_former_machines(program: RecordedProgram) -> RecordedProgram:
 def _groups_of(program: RecordedProgram, replicas: list[Replica]) -> list[ReplicaGroup]:
     counts = Counter[tuple[str, ReplicaState]]()
     for replica in replicas:
-        if replica.is_silent:
-            counts[replica.version, "silent"] += 1
-        elif program.kind == "service":
-            counts[replica.version, replica.health] += 1
-        else:  # Nothing checks the health of a worker or a job.
-            counts[replica.version, "running"] += 1
+        counts[replica.version, _state_of(program, replica)] += 1
 
     return [
         ReplicaGroup(version, state, counts[version, state]) for version, state in sorted(counts)
     ]
+
+
+def _state_of(program: RecordedProgram, replica: Replica) -> ReplicaState:
+    if replica.is_silent:
+        return "silent"
+    # Nothing checks the health of a worker or a job.
+    return replica.health if program.kind == "service" else "running"
 
 
 def _summary_of(groups: list[ReplicaGroup]) -> PlacementState:

@@ -59,6 +59,13 @@ def _failure_of(ended: Run) -> str:
     return _LOST if is_lost else ended.failure
 
 
+def _count_steady_replicas(running: list[Run], ended: list[Run], now_ms: int) -> int:
+    """Return the number of replicas that count toward a worker's minimum."""
+    if not _latest_failure(ended):
+        return len(running)
+    return sum(now_ms - run.since_ms >= STEADY_MS for run in running)
+
+
 def _judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> _Verdict:
     """Judge a worker that keeps crashing. ``crash`` is the latest crash of the loop."""
     is_any_replica_up = any(
@@ -262,9 +269,7 @@ class ProgramStates:
         self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
     ) -> _Verdict:
         now_ms = self._now_ms()
-        steady = len(running)
-        if _latest_failure(ended):
-            steady = sum(now_ms - run.since_ms >= STEADY_MS for run in running)
+        steady = _count_steady_replicas(running, ended, now_ms)
         self._grace.update(name, has_fault=steady < minimum)
 
         loop_crashes = worker_loops(self._node.catalog, name, now_ms)

@@ -183,12 +183,7 @@ class ServiceProblems:
         self, problems: list[NodeProblem], shows: Shows, *, with_private: bool
     ) -> Iterator[NodeProblem]:
         """Yield the problems, with details added to the first one of each unhealthy service."""
-        root_causes = {
-            dependency
-            for name in self._traffic.call_health.failing
-            for dependency in self.dependencies.get(name, ())
-        }
-
+        root_causes = self._root_causes()
         explained = set[ServiceName]()
         for problem in problems:
             name = problem.service
@@ -201,6 +196,13 @@ class ServiceProblems:
             # As a warning, a root cause would be listed after the errors of its callers.
             severity = "error" if name in root_causes else problem.severity
             yield replace(problem, message=message, severity=severity)
+
+    def _root_causes(self) -> set[ServiceName]:
+        """Return the dependencies of the services whose calls fail."""
+        root_causes = set[ServiceName]()
+        for name in self._traffic.call_health.failing:
+            root_causes.update(self.dependencies.get(name, ()))
+        return root_causes
 
     def _with_details(self, problem: NodeProblem, shows: Shows, *, with_private: bool) -> str:
         """Return a problem's message, followed by the details of its service's judgment."""
@@ -218,12 +220,7 @@ class ServiceProblems:
         if self._node.is_cut_off:
             return
 
-        deployed = {
-            program.service
-            for stored in self._node.catalog.applications.values()
-            for program in stored.record.programs.values()
-        }
-
+        deployed = self._deployed_services()
         crashed_and_deployed = list[ServiceName]()
         by_reason = defaultdict[Reason | None, list[ServiceName]](list)
         for name, judgment in self.judgments.items():
@@ -252,6 +249,12 @@ class ServiceProblems:
             notes=dict.fromkeys(names, ""),
             rank=self.depth_of,  # Root causes are the first to get problems of their own.
         )
+
+    def _deployed_services(self) -> set[ServiceName]:
+        services = set[ServiceName]()
+        for stored in self._node.catalog.applications.values():
+            services.update(program.service for program in stored.record.programs.values())
+        return services
 
     def _call_problems(self, shows: Shows, with_private: bool) -> Iterator[NodeProblem]:
         notes = dict[ServiceName, str]()

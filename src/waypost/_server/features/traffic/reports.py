@@ -289,15 +289,7 @@ class Traffic:
         report.services = {name: rows for name, rows in known.items() if rows}
 
         now_s = self._clock.now_s()
-        if not self._quota.admits(identity, now_s):
-            for name in report.services:
-                self.store.note_dropped(name, now_s)
-                self.last_calls.note_missed(name, now_s)
-            raise Overloaded(
-                "The clients of this tenant send too many traffic reports. Discard this report, "
-                "and follow the interval in the responses."
-            )
-
+        self._admit(identity, report, now_s)
         reporter = Reporter(
             identity, report.consumer, is_own=True, kind=report.source, machine=machine
         )
@@ -306,6 +298,17 @@ class Traffic:
 
         if report.services or report.calls:
             self._relay.add(RelayedReport(identity, now_s, report, machine), cost)
+
+    def _admit(self, identity: str, report: TrafficReport, now_s: float) -> None:
+        """Raise ``Overloaded`` if an identity has used up its quota for the current slot."""
+        if not self._quota.admits(identity, now_s):
+            for name in report.services:
+                self.store.note_dropped(name, now_s)
+                self.last_calls.note_missed(name, now_s)
+            raise Overloaded(
+                "The clients of this tenant send too many traffic reports. Discard this report, "
+                "and follow the interval in the responses."
+            )
 
     async def _take_relayed(self, body: bytes) -> bytes:
         """Record the reports that a peer has received."""
@@ -363,16 +366,27 @@ class Traffic:
             self._routes.add(reporter, name, row, self._last_rejected(name), ended_s)
 
         self.last_calls.add(reporter.kind, name, attempts, ended_s)
-        stored_rows = _without_long_polls(attempts)
-        by_version = _by_version(stored_rows)
-        if stored_rows:
-            self.store.add(reporter, name, stored_rows, by_version, period)
-            self.instance_calls.add(reporter, name, stored_rows, ended_s)
-
+        versions = self._store_attempts(reporter, name, attempts, period)
         age_s = self._clock.now_s() - began_s
         for callback in self.on_counts:
             callback(reporter.identity, name, rows, reporter.kind, age_s)
-        return cost_of_attempts(rows, with_errors, len(by_version))
+        return cost_of_attempts(rows, with_errors, versions)
+
+    def _store_attempts(
+        self,
+        reporter: Reporter,
+        name: ServiceName,
+        attempts: list[InstanceCounts],
+        period: tuple[float, float],
+    ) -> int:
+        """Update ``store`` and ``instance_calls``. Return the number of versions with attempts."""
+        _, ended_s = period
+        rows = _without_long_polls(attempts)
+        by_version = _by_version(rows)
+        if rows:
+            self.store.add(reporter, name, rows, by_version, period)
+            self.instance_calls.add(reporter, name, rows, ended_s)
+        return len(by_version)
 
     def _add_calls(
         self, reporter: Reporter, name: ServiceName, calls: CallCounts, period: tuple[float, float]

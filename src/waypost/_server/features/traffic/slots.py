@@ -306,7 +306,8 @@ def _count_window_excess(versions: Mapping[str, Series], slots: list[ServiceSlot
     The nodes divide the excess in proportion to the attempts that their own providers reported.
     """
     called = _total_by_version(slot.called for slot in slots)
-    for version, served in _total_by_version(slot.served for slot in slots).items():
+    served_by_version = _total_by_version(slot.served for slot in slots)
+    for version, served in served_by_version.items():
         own = sum(slot.own_served.get(version, 0) for slot in slots)
         series = versions.get(version)
         if own and series is not None:

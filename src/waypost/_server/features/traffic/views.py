@@ -1,7 +1,7 @@
 """Build the responses and the Prometheus metrics that show the stored traffic."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -14,6 +14,7 @@ from waypost._base.protocol.native.diagnostics import (
     ServiceTraffic,
     TrafficFigures,
     TrafficList,
+    TrafficSeries,
     TrafficSummary,
     VersionTraffic,
 )
@@ -78,11 +79,7 @@ async def service_traffic(
 
     stored_total = service.total if service else Series(account="", slot=end)
     history = stored_total.read(end - SLOTS, end)
-    stored_versions = list(service.versions.items()) if service else []
-    version_histories = {
-        version: series.read(end - SLOTS, end)
-        async for version, series in cooperatively(stored_versions)
-    }
+    version_histories = await _histories(service.versions if service else {}, end)
 
     sums_by_version = window.versions()
     version_figures = await _figures(window, sums_by_version.items())
@@ -91,11 +88,7 @@ async def service_traffic(
     last_calls = await in_slices(traffic.last_calls.of(name, traffic.silence_s))
     instances = await _with_idle(instances, last_calls)
     providers = _provider_figures(window, summary)
-    versions = [
-        VersionTraffic(version, version_figures.get(version), version_history)
-        for version, version_history in version_histories.items()
-        if any(version_history.rate) or version in version_figures
-    ]
+    versions = _active_versions(version_histories, version_figures)
 
     return ServiceTraffic(
         is_partial=is_partial,
@@ -127,6 +120,25 @@ async def _with_idle(
         if last.idle_by and (key not in by_key or is_drained(record)):
             by_key[key] = InstanceTraffic(*key, zero)
     return [by_key[key] for key in await sorted_cooperatively(by_key)]
+
+
+async def _histories(stored: Mapping[str, Series], end: int) -> dict[str, TrafficSeries]:
+    """Return the traffic of each version in the retained slots before the slot ``end``."""
+    histories = dict[str, TrafficSeries]()
+    async for version, series in cooperatively(list(stored.items())):
+        histories[version] = series.read(end - SLOTS, end)
+    return histories
+
+
+def _active_versions(
+    histories: dict[str, TrafficSeries], current: dict[str, TrafficFigures]
+) -> list[VersionTraffic]:
+    """Return a row for each version that has past or current traffic."""
+    return [
+        VersionTraffic(version, current.get(version), history)
+        for version, history in histories.items()
+        if any(history.rate) or version in current
+    ]
 
 
 def _provider_figures(window: Window, summary: TrafficSummary | None) -> TrafficFigures | None:

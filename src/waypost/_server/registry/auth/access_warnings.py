@@ -79,7 +79,11 @@ class AccessWarnings:
 
     def _unsecured_clients(self) -> Iterator[str]:
         """Describe the clients that lack the token or the TLS that enforced mode requires."""
-        for client in self._clients.select(lambda _principal, reason, _fingerprint: reason):
+
+        def is_insecure(_principal: Principal | None, reason: str, _fingerprint: str) -> bool:
+            return bool(reason)
+
+        for client in self._clients.select(is_insecure):
             if self._clients.is_unsecured(client):
                 yield self._clients.describe(client)
 

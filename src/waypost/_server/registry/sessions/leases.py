@@ -156,8 +156,10 @@ def idle_limit_ns(tracked: TrackedSession) -> int:
     That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
     after which its instance becomes suspect.
     """
-    if 0 < tracked.grace_ns < tracked.ttl_ns and tracked.id.startswith(LEASE_PREFIX):
-        return tracked.grace_ns
+    if 0 < tracked.grace_ns < tracked.ttl_ns:
+        is_renewed_by_requests = tracked.id.startswith(LEASE_PREFIX)
+        if is_renewed_by_requests:
+            return tracked.grace_ns
     return tracked.ttl_ns
 
 
@@ -478,7 +480,8 @@ class Reconciler:
 
     def reconcile_all(self, find: Find, assigned: Iterable[Session], now_ns: int) -> None:
         """Update all sessions at once. ``assigned`` has the catalog's sessions for this node."""
-        for session_id in [tracked.id for tracked in self._sessions]:
+        tracked_ids = [tracked.id for tracked in self._sessions]
+        for session_id in tracked_ids:
             self._reconcile(session_id, find(session_id), now_ns)
         for session in assigned:
             self._reconcile(session.id, session, now_ns)

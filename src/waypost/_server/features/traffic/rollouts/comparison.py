@@ -134,25 +134,31 @@ class _OutcomeComparison:
 
     def compare(self, calls: _Round) -> None:
         """Run all tests on the calls of one round."""
-        new = calls.new
-        old = calls.old
-        odds = ERROR_FACTOR * calls.skew * new.requests / old.requests
-
-        old_bad = old.errors + self._error_allowance * old.requests
-        self._evidence["errors"].add(new.errors, old_bad, odds)
-
-        old_bad = _count_no_route(old) + self._refusal_allowance(calls, NO_ROUTE_RATE_MIN)
-        self._evidence["no_route"].add(_count_no_route(new), old_bad, odds)
-
-        allowance = self._refusal_allowance(calls, CLIENT_ERROR_RATE_MIN)
-        self._evidence["client_errors"].add(new.client_errors, old.client_errors + allowance, odds)
-
-        # Redirects count like client errors, but only if most new calls are redirected.
-        redirects = new.redirects if _mostly_redirects(calls.all_new) else 0
-        self._evidence["redirects"].add(redirects, old.redirects + allowance, odds)
-
+        odds = ERROR_FACTOR * calls.skew * calls.new.requests / calls.old.requests
+        self._test_errors(calls, odds)
+        self._test_missing_routes(calls, odds)
+        self._test_client_errors(calls, odds)
+        self._test_redirects(calls, odds)
         self._test_errors_in_reverse(calls)
         self._test_hangs(calls)
+
+    def _test_errors(self, calls: _Round, odds: float) -> None:
+        allowance = self._error_allowance * calls.old.requests
+        self._evidence["errors"].add(calls.new.errors, calls.old.errors + allowance, odds)
+
+    def _test_missing_routes(self, calls: _Round, odds: float) -> None:
+        old_bad = _count_no_route(calls.old) + self._refusal_allowance(calls, NO_ROUTE_RATE_MIN)
+        self._evidence["no_route"].add(_count_no_route(calls.new), old_bad, odds)
+
+    def _test_client_errors(self, calls: _Round, odds: float) -> None:
+        old_bad = calls.old.client_errors + self._refusal_allowance(calls, CLIENT_ERROR_RATE_MIN)
+        self._evidence["client_errors"].add(calls.new.client_errors, old_bad, odds)
+
+    def _test_redirects(self, calls: _Round, odds: float) -> None:
+        """Count redirects like client errors, but only if most new calls are redirected."""
+        new_bad = calls.new.redirects if _mostly_redirects(calls.all_new) else 0
+        old_bad = calls.old.redirects + self._refusal_allowance(calls, CLIENT_ERROR_RATE_MIN)
+        self._evidence["redirects"].add(new_bad, old_bad, odds)
 
     def _refusal_allowance(self, calls: _Round, rate_min: float) -> float:
         """Return the allowance for a kind of client error, as a number of calls.

@@ -214,7 +214,8 @@ class RolloutController:
         catalog = self._node.catalog
         services = defaultdict[str, list[ServiceName]](list)
         # Also visit the services whose rule is gone, so that their entries are removed.
-        for service in list(catalog.routing_rules | self._active | self._fleets):
+        known_services = list(catalog.routing_rules | self._active | self._fleets)
+        for service in known_services:
             yield
             if service not in catalog.routing_rules:
                 self._fleets.pop(service, None)
@@ -250,12 +251,16 @@ class RolloutController:
             rule = rule or self._node.catalog.routing_rules[service]
             rule = rule.with_rollout(callers=self.callers_of(service))
 
+        self._write(service, rule)
+        self._checks.call_if_due(service, progress)
+
+    def _write(self, service: ServiceName, rule: RoutingRule | None) -> None:
+        """Start to store a decision, if there is one and this node is the coordinator."""
         node = self._node
         may_write = node.is_coordinator and not node.is_stopping
         if rule and may_write and service not in self._writing:
             task = asyncio.create_task(self._store(service, rule), context=Context())
             self._writing[service] = node.problems.watch(task, "write of a rollout")
-        self._checks.call_if_due(service, progress)
 
     async def _store(self, service: ServiceName, rule: RoutingRule) -> None:
         try:

@@ -76,10 +76,14 @@ def _obstacle_of(progress: Progress) -> str:
         return f"Waiting for the external check to pass. {progress.check.failure}".strip()
 
     is_last_step = progress.rollout.step + 1 == len(progress.rollout.plan.steps)
-    if is_last_step:
-        return _obstacle_to_verdict(progress)
-    if progress.step_ms < SUSPECTED_STEP_MS and (suspicion := _suspicion_of(progress)):
-        return f"{suspicion}, so this step lasts up to {SUSPECTED_STEP_MS // 1000} s."
+    return _obstacle_to_verdict(progress) if is_last_step else _obstacle_to_next_step(progress)
+
+
+def _obstacle_to_next_step(progress: Progress) -> str:
+    if progress.step_ms < SUSPECTED_STEP_MS:
+        suspicion = _suspicion_of(progress)
+        if suspicion:
+            return f"{suspicion}, so this step lasts up to {SUSPECTED_STEP_MS // 1000} s."
     return ""
 
 
@@ -90,8 +94,12 @@ def _obstacle_to_verdict(progress: Progress) -> str:
     if progress.rollout.is_failing:  # There is nothing to wait for, as the verdict is a failure.
         return ""
 
-    if progress.healthy_ms < SUSPECTED_CANARY_MS and (suspicion := _suspicion_of(progress)):
-        return f"{suspicion}, so its canary lasts up to {SUSPECTED_CANARY_MS // 60_000} minutes."
+    if progress.healthy_ms < SUSPECTED_CANARY_MS:
+        suspicion = _suspicion_of(progress)
+        if suspicion:
+            return (
+                f"{suspicion}, so its canary lasts up to {SUSPECTED_CANARY_MS // 60_000} minutes."
+            )
 
     extended_ms = holds.length_after_restart(plan)
     if progress.healthy_ms < extended_ms and progress.restarts.has_excess:

@@ -135,22 +135,12 @@ class Restarts:
 
     def observe(self, fleet: Fleet, now_ms: int) -> list[InstanceId]:
         """Take note of the current instances, and return those that have just started."""
-        healthy = {
-            _Process(primary_id(name), member.incarnation)
-            for name, member in fleet.members.items()
-            if self._includes(member.version) and member.is_resolvable and not member.is_suspect
-        }
-        # A fleet may still list a crashed process as healthy. Once none does, forget the crash.
-        self._crashed &= healthy
-        healthy -= self._crashed
+        healthy = self._healthy_processes(fleet)
+        self._ignore_crashed(healthy)
         lost = self._healthy - healthy
         appeared = healthy - self._healthy
 
-        self._missing = {
-            process: deadline_ms
-            for process, deadline_ms in self._missing.items()
-            if deadline_ms > now_ms
-        }
+        self._expire_missing(now_ms)
         for process in lost:
             self._note_lost(process, fleet, now_ms)
         started = self._note_appeared(appeared)
@@ -158,6 +148,30 @@ class Restarts:
         self._healthy = healthy
         self.instances = max(self.instances, len(healthy))
         return [process.primary_id for process in started]
+
+    def _healthy_processes(self, fleet: Fleet) -> set[_Process]:
+        return {
+            _Process(primary_id(name), member.incarnation)
+            for name, member in fleet.members.items()
+            if self._includes(member.version) and member.is_resolvable and not member.is_suspect
+        }
+
+    def _ignore_crashed(self, healthy: set[_Process]) -> None:
+        """Remove from ``healthy`` the crashed processes that a fleet still lists as healthy.
+
+        Once a fleet no longer does so, the crash need not be remembered.
+        """
+        still_listed = self._crashed & healthy
+        healthy.difference_update(still_listed)
+        self._crashed = still_listed
+
+    def _expire_missing(self, now_ms: int) -> None:
+        """Forget the missing processes that were not replaced in time."""
+        self._missing = {
+            process: deadline_ms
+            for process, deadline_ms in self._missing.items()
+            if deadline_ms > now_ms
+        }
 
     def _note_lost(self, process: _Process, fleet: Fleet, now_ms: int) -> None:
         """Count a process that fails its checks now. Any other counts only if it is replaced."""

@@ -57,6 +57,12 @@ class _Notification(NamedTuple):
     is_inherited: bool  # Whether another coordinator may have sent it.
 
 
+class _Result(NamedTuple):
+    """The end of a notification, which was either delivered or abandoned."""
+
+    failure: str  # Why it was abandoned, or "" if it was delivered.
+
+
 class _Outbox:
     """The notifications of one service. It exists until its latest change is too old to send."""
 
@@ -184,9 +190,9 @@ class Notifications:
 
             while outbox.queue and self._is_sender:
                 notification = outbox.queue[0]
-                failure = await self._send(service, outbox, notification)
-                if failure is not None:
-                    self._count_result(service, notification, failure)
+                result = await self._send(service, outbox, notification)
+                if result is not None:
+                    self._count_result(service, notification, result.failure)
                     self._finish(outbox, notification.rule.revision)
                     self._channel.broadcast(_encode((service, outbox.finished)))
         finally:
@@ -202,8 +208,8 @@ class Notifications:
 
     async def _send(
         self, service: ServiceName, outbox: _Outbox, notification: _Notification
-    ) -> str | None:
-        """Post a notification, with retries. Return why it was abandoned, or "" once delivered.
+    ) -> _Result | None:
+        """Post a notification, with retries.
 
         Return None if this node is no longer the sender, or the notification has left the queue.
         """
@@ -220,11 +226,11 @@ class Notifications:
                 if not (self._is_sender and is_still_next):
                     return None
                 if self._is_expired(rollout.since_ms):
-                    return failure or "It has waited too long."
+                    return _Result(failure or "It has waited too long.")
                 failure = await self._webhooks.post(rollout.plan.notify_url, rollout.origin, body)
             if not failure:
                 break
-        return failure
+        return _Result(failure)
 
     def _count_result(
         self, service: ServiceName, notification: _Notification, failure: str
@@ -269,7 +275,9 @@ def _transition(before: Rollout | None, rollout: Rollout) -> _Event | None:
 
 
 def _body_of(service: ServiceName, notification: _Notification, fleet: Fleet) -> bytes:
-    event, rule, rollout, *_ = notification
+    event = notification.event
+    rule = notification.rule
+    rollout = notification.rollout
     status = status_of(service, rule, fleet).anonymous()
     text = (
         f"Rollout of {service} {rollout.version}: {rollout_text(rollout)} {status.warning}".strip()

@@ -137,13 +137,14 @@ class Witnesses:
     def _comparison_of(self, identity: str) -> Comparison:
         """Find or create a caller's comparison, which is shared beyond ``IDENTITIES_MAX``."""
         tenant = tenant_of(identity)
-        name = identity
-        if identity not in self.callers and len(self.callers) >= IDENTITIES_MAX:
-            is_static = tenant == identity
-            if is_static:
-                tenant = _OTHERS
-            name = tenant
+        if identity in self.callers or len(self.callers) < IDENTITIES_MAX:
+            return self._ensure_comparison(identity, tenant)
 
+        is_static = tenant == identity
+        shared_name = _OTHERS if is_static else tenant
+        return self._ensure_comparison(shared_name, tenant=shared_name)
+
+    def _ensure_comparison(self, name: str, tenant: str) -> Comparison:
         if name not in self.callers:
             self.callers[name] = Comparison(self._plan, intervals_min=2)
             self.tenants.setdefault(tenant, []).append(self.callers[name])
