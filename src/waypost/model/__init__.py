@@ -80,7 +80,8 @@ ServiceName = str
 """A service name in canonical form, as returned by ``validate_service``."""
 InstanceId = str
 """The id of an instance, which is unique within its service."""
-InstanceKey = tuple[ServiceName, InstanceId]  # An identity that outlasts incarnations.
+InstanceKey = tuple[ServiceName, InstanceId]
+"""The identity of an instance, which stays the same across incarnations."""
 SessionId = str
 """The id of the session or lease that keeps instances registered."""
 Revision = int
@@ -89,11 +90,13 @@ Revision = int
 All services share one increasing sequence of revisions. A watch uses its last revision to resume
 after a reconnect.
 """
-
-# A fencing token that is assigned each time a session is attached to a connection. A higher number
-# invalidates all earlier attachments of the same session. Numbers from different sessions are not
-# comparable. An attachment number is not a revision, and may be greater than the current revision.
 Attachment = NewType("Attachment", int)
+"""A fencing token that is assigned each time a session is attached to a connection.
+
+A higher number invalidates all earlier attachments of the same session. Numbers from different
+sessions are not comparable. An attachment number is not a revision, and may be greater than the
+current revision.
+"""
 
 Health = Literal["starting", "passing", "warning", "critical", "draining"]
 """The health state of an instance. Only "passing" and "warning" instances receive calls."""
@@ -129,33 +132,45 @@ ChangeKind = Literal["up", "changed", "down"]
 Source = Literal["leader", "follower", "cache", "disk"]
 """The origin of a result: a registry node, or the client's in-memory or on-disk cache."""
 
-# The keys of `meta` that have a special meaning.
-
-# The Consul fields that have no equivalent in `Instance`. This key does not count as a metadata
-# pair, and its value may be longer than other values.
 NOTES_KEY = "consul"
+"""The ``meta`` key that stores Consul fields that have no equivalent in ``Instance``.
 
-# The Nacos service name. With this key, only the total size of an instance's metadata is limited.
+This key does not count as a metadata pair, and its value may be longer than other values.
+"""
 NACOS_NAME_KEY = "nacos.service"
-NACOS_ALIAS_KEY = "nacos.alias"  # A second name under which Nacos clients find the instance.
-MTLS_KEY = "waypost-mtls"  # Marks an instance that `waypost run --mtls` serves with mutual TLS.
-SITE_KEY = "waypost-site"  # The site name of an instance from another site.
-# Set while that site is unreachable, to the Unix time of the last contact, in milliseconds.
+"""The ``meta`` key that stores the Nacos service name.
+
+If an instance has this key, only the total size of its metadata is limited.
+"""
+NACOS_ALIAS_KEY = "nacos.alias"
+"""The ``meta`` key for a second service name under which Nacos clients find the instance."""
+MTLS_KEY = "waypost-mtls"
+"""The ``meta`` key of an instance that ``waypost run --mtls`` serves with mutual TLS."""
+SITE_KEY = "waypost-site"
+"""The ``meta`` key that holds the site name of an instance from another site."""
 AS_OF_KEY = "waypost-site-as-of"
+"""The ``meta`` key that is set on an instance from another site while that site is unreachable.
 
-AT_SITE = "\0"  # Joins a service name and a site name. Service names cannot contain it.
-
-# A lease is long enough to tolerate brief stalls, and short enough that a hung provider is suspect
-# within seconds.
+Its value is the Unix time of the last contact with the site, in milliseconds.
+"""
+AT_SITE = "\0"
+"""The separator that joins a service name and a site name. Service names cannot contain it."""
 TTL_MS_DEFAULT = 10_000
+"""The default TTL of an instance's lease.
 
-# How long a session survives after its connection breaks, so that the client can reconnect to
-# another node.
+The TTL is long enough to tolerate brief stalls, and short enough that a hung provider is suspect
+within seconds.
+"""
 GRACE_MS_DEFAULT = 2_000
+"""The default grace period, which is how long a session survives after its connection breaks.
 
-# The placeholder for an instance that was registered without a port. Port 1 belongs to the obsolete
-# tcpmux protocol, so real services do not use it.
+The period gives the client enough time to reconnect to another node.
+"""
 NO_PORT = 1
+"""The placeholder port for an instance that was registered without a port.
+
+Port 1 belongs to the obsolete tcpmux protocol, so real services do not use it.
+"""
 
 _CONTROL = re.compile(f"[{NAME_CONTROLS}]")
 _ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
@@ -165,11 +180,16 @@ _DOTTED_NUMBERS = re.compile(r"[0-9]*\.[0-9.]*")
 _OCTET = "(?:25[0-5]|2[0-4][0-9]|1[0-9][0-9]|[1-9]?[0-9])"
 _IPV4 = re.compile(rf"{_OCTET}(?:\.{_OCTET}){{3}}")
 
-# The most entries in each `valid_*` cache of values that have passed validation. A full cache is
-# cleared, so clients cannot exhaust memory by sending many distinct values.
 _CACHED_NAMES = 4_096
+"""The maximum number of entries in each ``valid_*`` cache of values that have passed validation.
 
-_CACHED_NAME_CHARS = 256  # A longer service name is not cached, as it would use too much memory.
+A full cache is cleared, so clients cannot exhaust memory by sending many distinct values.
+"""
+_CACHED_NAME_CHARS = 256
+"""The maximum length of a service name in the validation cache.
+
+Longer names are not cached, because they would use too much memory.
+"""
 
 
 class Instance(msgspec.Struct, frozen=True, array_like=True, gc=False):
