@@ -35,7 +35,7 @@ from waypost._base.protocol.reports.statuses import FAILURES, STATUSES
 from waypost._base.protocol.reports.traffic import sources_text
 from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionShare, after_pause
 from waypost._base.protocol.routing.rules import Split, shares_text, state_text
-from waypost._cli import output
+from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
@@ -84,7 +84,7 @@ class _Description(msgspec.Struct, frozen=True):
 @click.command()
 @click.argument("name")
 @client_command("describe {name!r}")
-async def describe(registry: waypost.Registry, name: str) -> None:
+async def describe(registry: waypost.Registry, name: str) -> int:
     """Show everything about the service NAME on one screen.
 
     The command shows the state and its reason, the declaration, instances, checks, drains, the
@@ -113,6 +113,7 @@ async def describe(registry: waypost.Registry, name: str) -> None:
         _print(description)
     else:
         output.print_json(_as_json(description))
+    return exits.OK
 
 
 async def _records_of(registry: waypost.Registry, name: str) -> list[Record]:
@@ -189,6 +190,7 @@ def _as_json(shown: _Description) -> dict[str, object]:
 
 
 def _print(shown: _Description) -> None:
+    details = shown.details
     health = shown.details.health
     output.print_line(styled(health.service, "bold"), output.state_text(health.state), health.why)
 
@@ -205,7 +207,7 @@ def _print(shown: _Description) -> None:
     if shown.changes:
         click.echo()
         rows = rows_of(shown.changes, with_service=False)[-_ROWS_MAX:]
-        notes = [] if shown.details.may_inspect else [_HIDDEN["actors"]]
+        notes = [] if details.may_inspect else [_HIDDEN["actors"]]
         output.print_table(HEADINGS, rows, *notes)
 
 
@@ -227,7 +229,7 @@ def _facts_of(shown: _Description) -> dict[str, Sequence[str | Text]]:
         "Versions": [_version_text(version, traffic) for version in details.versions] or ["none"],
         "Split": [shares_text(shares) or "none"],
         "Rollout": [_rollout_text(shown.rollout), *_rejected_routes(shown)],
-        "Traffic": _traffic_lines(traffic, details.versions),
+        "Traffic": [_traffic_text(traffic), *_report_lines(traffic, details.versions)],
         "Failing routes": _route_lines(traffic),
         "By version": _ranked(by_version),
         "By instance": _ranked(by_instance),
@@ -342,25 +344,24 @@ def _version_text(shown: VersionShare, traffic: ServiceTraffic) -> str:
     return f"{shown.version or '(none)'}: {facts}. {shown.why}"
 
 
-def _called_without_share(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
-    """Return the names of the versions that got calls although their share is 0%."""
-    called = {row.version for row in traffic.versions if row.current and row.current.requests}
-    without_share = [row.version for row in versions if not row.share]
-    return [version or "(none)" for version in without_share if version in called]
+def _traffic_text(traffic: ServiceTraffic) -> str:
+    if traffic.current is None:
+        return "unknown, because no consumer or provider has reported calls in the past 30 s"
+    return _figures_text(traffic.current)
 
 
-def _traffic_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
-    """Describe the traffic: its summary, sources, statuses and oddities."""
+def _report_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
+    """Return the lines below the traffic's summary: its sources, statuses and oddities."""
     now = traffic.current
     if now is None:
-        return ["unknown, because no consumer or provider has reported calls in the past 30 s"]
+        return []
 
     sentences = [f"last 30 s, sources: {sources_text(now.sources, now.unaccounted)}"]
     if now.sources == ["tcp"]:
         sentences.append("The calls inside TCP connections cannot be seen")
     if traffic.is_partial:
         sentences.append("Some data is missing, because it exceeds the limits.")
-    lines = [_figures_text(now), ". ".join(sentences)]
+    lines = [". ".join(sentences)]
 
     if statuses := [f"{name} ({count:,})" for name, count in now.statuses.items()]:
         lines.append(f"statuses: {', '.join(statuses)}")
@@ -374,6 +375,13 @@ def _traffic_lines(traffic: ServiceTraffic, versions: Sequence[VersionShare]) ->
             "lasts over a minute, a caller has an old list of instances. Check the gateways' logs."
         )
     return lines
+
+
+def _called_without_share(traffic: ServiceTraffic, versions: Sequence[VersionShare]) -> list[str]:
+    """Return the names of the versions that got calls although their share is 0%."""
+    called = {row.version for row in traffic.versions if row.current and row.current.requests}
+    without_share = [row.version for row in versions if not row.share]
+    return [version or "(none)" for version in without_share if version in called]
 
 
 def _ranked(rows: Iterable[tuple[str, TrafficFigures]]) -> list[str]:
