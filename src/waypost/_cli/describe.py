@@ -46,8 +46,8 @@ from waypost._client.service_details import details_of
 from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_drained, is_pickable
 
-_ROWS_MAX: Final = 5  # In each list, so that the whole description fits on one screen.
-_CHANGES_MAX: Final = 20  # In the JSON. It is the default of `waypost history`.
+_ROWS_MAX: Final = 5  # The rows of each list. The whole description must fit on one screen.
+_CHANGES_MAX: Final = 20  # The changes in the JSON, as many as `waypost history` shows.
 # The reported statuses that do not count as errors. They are shown beside the error rate.
 _REJECTIONS: Final = STATUSES - FAILURES
 
@@ -68,7 +68,7 @@ class _Description(msgspec.Struct, frozen=True):
     split: Split | None
     rollout: RolloutStatus | None
     traffic: ServiceTraffic
-    changes: list[PastEvent]  # The latest ones, oldest first.
+    changes: list[PastEvent]  # The latest changes, oldest first.
 
     @property
     def hidden(self) -> dict[str, str]:
