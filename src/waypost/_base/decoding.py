@@ -4,5 +4,5 @@ from typing import Final
 
 import msgspec
 
-# Besides its own errors, msgspec raises Python's for invalid UTF-8 and for deep nesting.
+# The errors of decoding. msgspec raises Python's own for invalid UTF-8 and for deep nesting.
 UNDECODABLE: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)

@@ -21,8 +21,12 @@ class Command(NamedTuple):
     """A subcommand of ``waypost``, with everything that ``--help`` shows of it."""
 
     target: str  # The `click.Command`, as `module:name`.
-    summary: str  # One sentence of at most 60 characters, which fits a line of 80 columns.
-    needs_server: bool = False  # Whether importing it requires the extra `waypost[server]`.
+
+    # The command's help: one sentence of at most 60 characters, which fits a line of 80 columns.
+    summary: str
+
+    # Whether importing the command requires the extra `waypost[server]`.
+    needs_server: bool = False
 
 
 class Extension(NamedTuple):

@@ -18,7 +18,9 @@ lazy from traceback import walk_stack
 
 __version__ = "1.2.0"
 
-_STARTING_S = 1.0  # Imports go unchecked this long, so that a start costs no extra system calls.
+# How long imports go unchecked, so that a program's start costs no additional system calls.
+_STARTING_S = 1.0
+
 _COARSE_S = 2.0  # How far a file system may round a modification time up.
 
 
@@ -35,7 +37,10 @@ class Installation:
     def __init__(self, directory: str) -> None:
         self._directory = directory
         self._loaded_at = time()
-        self._stamp = self._stamp_of("__init__.py")  # None if there is no such file.
+
+        # The stamp of the package's `__init__.py`, or None if there is no such file.
+        self._stamp = self._stamp_of("__init__.py")
+
         # The commit from which the package was built, or b"" if none identifies the files.
         self._commit = self._read_commit()
         self._logged_pid = 0  # The process that has logged the error. A fork logs it again.

@@ -7,7 +7,8 @@ import errno
 import os
 from typing import Final
 
-FILE_BYTES_MAX: Final = 4 << 20  # A system's whole bundle of CA certificates has about 0.2 MiB.
+# The maximum size of a file. A system's whole bundle of CA certificates has about 0.2 MiB.
+FILE_BYTES_MAX: Final = 4 << 20
 
 
 class UnusableFile(OSError):

@@ -98,13 +98,20 @@ class Server:
             on_fatal: Called when the node fails permanently. By default the error is logged.
         """
         self.config = config
-        # The `host:port` of each open port: native, http, https and dns, and NAME and NAME_tls for
-        # an extension.
+
+        # The `host:port` of each open port, by name. The names are native, http, https and dns, and
+        # `NAME` and `NAME_tls` for an extension.
         self.addresses: dict[str, str] = {}
-        self._extensions: dict[str, ExtensionListener] = {}  # The optional APIs, such as Consul's.
+
+        # The listeners of the optional APIs, such as Consul's, by name.
+        self._extensions: dict[str, ExtensionListener] = {}
+
         self._clock = clock
         self._on_fatal = on_fatal or _log_fatal
-        self._listeners: list[Listener] = []  # The running ones, in the order of their start.
+
+        # The running listeners, in the order in which they were started.
+        self._listeners: list[Listener] = []
+
         self._site_links: SiteLinks | None = None
         self._check_runner: CheckRunner | None = None
         # The user's certificate, or one that is generated once the cluster has a secret.

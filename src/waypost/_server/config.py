@@ -32,12 +32,19 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     http_port: int | None = HTTP_PORT
     dns_port: int | None = None
     apis: tuple[str, ...] = ()  # The extensions to serve, from `waypost._base.extensions.apis`.
-    api_options: Mapping[str, Any] = {}  # The extensions' own options, by parameter name.
+
+    # The values of the extensions' own options, by the names of their parameters.
+    api_options: Mapping[str, Any] = {}
+
     without: Collection[str] = ()  # The APIs to disable, from `OPTIONAL_APIS`.
 
-    https_port: int | None = None  # If None, `effective_https_port` chooses the default.
-    # The paths of a certificate and its private key. If None, a secured registry generates one.
+    # The HTTPS port. If None, `effective_https_port` chooses the default.
+    https_port: int | None = None
+
+    # The paths of a TLS certificate and its private key. If None, a secured registry generates a
+    # certificate.
     tls_files: tuple[str, str] | None = None
+
     # Additional host names to accept in HTTP requests and to list in the certificate.
     public_names: Collection[str] = ()
     proxy_from: Collection[str] | None = None  # The networks of trusted reverse proxies.
@@ -47,14 +54,14 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
     # How long a silent instance is kept if its service cannot do without it.
     silent_hold_ms: int = HOLD_MS
-    keys_bytes_max: int = KEYS_BYTES_MAX  # The total size of the key-value store.
+    keys_bytes_max: int = KEYS_BYTES_MAX  # The maximum total size of the key-value store.
     limits: Limits = msgspec.field(default_factory=Limits)
     # The networks that health checks may connect to, or None for the default.
     check_allow: Collection[str] | None = None
     check_scripts: bool = False  # Whether health checks may run scripts on this node.
     # The identities, addresses and commands whose writes are refused.
     shut_out: tuple[str, ...] = ()
-    backup_dir: Path | None = None  # For scheduled backups, or None to save none.
+    backup_dir: Path | None = None  # The directory for scheduled backups, or None to save none.
     backup_every_s: float = 3600.0
 
     @property

@@ -50,10 +50,16 @@ class ListenerContext(msgspec.Struct, frozen=True):
     node: Node
     registry: NodeRegistry
     features: Features
-    port: NativePort  # Also holds the TLS handshake queue that all listeners share.
+
+    # The native-protocol port, which also holds the TLS handshake queue that all listeners share.
+    port: NativePort
+
     addresses: dict[str, str]  # The `host:port` of each open port, by name.
-    extensions: Mapping[str, ExtensionListener]  # The APIs that `--with` has enabled, by name.
-    listeners: Sequence[Listener]  # Those that the server has started and not yet stopped.
+
+    # The listeners of the APIs that `--with` has enabled, by name.
+    extensions: Mapping[str, ExtensionListener]
+
+    listeners: Sequence[Listener]  # The listeners that the server has started and not yet stopped.
 
     @property
     def advertised(self) -> str:

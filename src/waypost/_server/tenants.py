@@ -114,7 +114,10 @@ class SharedLimit:
         self._capacity = capacity
         self._per_tenant = per_tenant
         self._by_tenant: dict[str, int] = {}
-        self._accounts: dict[str, dict[str, int]] = {}  # The units of each account, by tenant.
+
+        # The number of units that each account uses, by tenant.
+        self._accounts: dict[str, dict[str, int]] = {}
+
         self.total = 0
 
     def held(self, account: str) -> int:

@@ -12,14 +12,15 @@ import msgspec
 
 from waypost.errors import Overloaded, WaypostError
 
-_EXPONENT_MAX: Final = 16  # Keeps the power from overflowing.
+# The number of times that a delay can grow. The limit keeps the power from overflowing.
+_EXPONENT_MAX: Final = 16
 
 
 class Backoff(msgspec.Struct, frozen=True, gc=False):
     base_ms: int  # The first delay, before jitter.
     cap_ms: int  # The longest delay, before jitter.
-    min_ms: int = 0  # Added to every delay.
-    growth: float = 2  # Each failure multiplies the delay by this factor.
+    min_ms: int = 0  # A fixed amount that is added to every delay.
+    growth: float = 2  # The factor by which the delay grows after each failure.
 
     def wait_ms(self, failures: int, jitter: float, error: WaypostError | None = None) -> int:
         """Return the delay after a number of consecutive failures, or 0 if there were none.

@@ -18,7 +18,8 @@ from waypost._base.net.tls import TCP_TRANSPORT
 
 # How much input may wait for the other side. It equals the write buffer of a transport.
 BUFFER_BYTES: Final = 64 * 1024
-# With this SO_LINGER (on, for 0 seconds), closing a socket sends a reset.
+
+# The value of `SO_LINGER` (on, for 0 seconds) with which closing a socket sends a reset.
 _NO_LINGER: Final = struct.pack("hh" if sys.platform == "win32" else "ii", 1, 0)
 
 
@@ -37,11 +38,15 @@ class Connections(set["Connection"]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.is_stopping = False  # Connections close after their current request.
-        self.is_patient = False  # Connections wait for a peer that has stopped responding.
-        self.requests = 0  # The HTTP/1.1 requests in progress.
-        self.with_input: list[BatchedConnection] = []  # The next batch delivers their input.
-        self.with_output: list[BatchedConnection] = []  # The next batch writes their output.
+        self.is_stopping = False  # Whether connections close after their current request.
+        self.is_patient = False  # Whether connections wait for a peer that has stopped responding.
+        self.requests = 0  # The number of HTTP/1.1 requests in progress.
+
+        # The connections whose input the next batch delivers.
+        self.with_input: list[BatchedConnection] = []
+
+        # The connections whose output the next batch writes.
+        self.with_output: list[BatchedConnection] = []
 
     def run_batch(self) -> None:
         """Deliver all input that waits, and then write all output. See ``BatchedConnection``."""
@@ -72,16 +77,20 @@ class Connection(asyncio.Protocol, ABC):
     """
 
     transport: asyncio.Transport
-    # Any value of the connection's user. It passes to a protocol that replaces this one.
+
+    # A value that the connection's user may set. It passes to a protocol that replaces this one.
     label: Any = None
 
     def __init__(self, open_connections: Connections) -> None:
         self.open_connections = open_connections
-        self.is_full = False  # The peer reads more slowly than this side writes.
+        self.is_full = False  # Whether the peer reads more slowly than this side writes.
         self.is_reading = True
-        self.has_eof = False  # The peer has ended its output.
+        self.has_eof = False  # Whether the peer has ended its output.
         self.loop = asyncio.get_running_loop()
-        self._postponed: bytes = b""  # Output that the next `write` sends first.
+
+        # The output that was held back, and that the next `write` sends first.
+        self._postponed: bytes = b""
+
         self._keepalive: Keepalive | None = None
 
     @abstractmethod

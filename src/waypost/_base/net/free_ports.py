@@ -18,7 +18,9 @@ LAST: Final = 32_000
 # Nacos gRPC on its HTTP port plus 1000, so the blocks in between must stay free.
 _BLOCK_SIZE: Final = 1000
 
-_RESERVED_MAX: Final = 64  # Each reservation uses a file descriptor, so the oldest are released.
+# The most port reservations to keep. Each uses a file descriptor, so the oldest are released.
+_RESERVED_MAX: Final = 64
+
 _reserved: deque[socket.socket] = deque()
 
 

@@ -24,29 +24,38 @@ from weakref import WeakKeyDictionary
 from waypost._base.net.name_caches import name_cache
 from waypost._base.os.threads import start_thread
 
-# For the first lookup of a name. By default, glibc waits 5 s for each name server, so this allows
-# for two that do not respond.
+# How long to wait for the first lookup of a name. By default, glibc waits 5 s for each name server,
+# so the value allows for two that do not respond.
 LOOKUP_TIMEOUT_S: Final = 12.0
 
 # How long a later lookup may take before the previous result is used. A healthy name server
 # responds within this time, so changed addresses take effect immediately.
 REFRESH_WAIT_S: Final = 0.1
 
-THREADS_MAX: Final = 16  # Each lookup blocks a thread, and a name server may be slow.
-NAMES_MAX: Final = 4_096  # The cache is cleared at this size, to bound its memory.
+# The maximum number of concurrent DNS lookups. Each lookup blocks a thread, so this limits the
+# number of threads when a name server is slow.
+THREADS_MAX: Final = 16
 
-_Result = tuple[str, ...] | OSError | UnicodeError  # A name's addresses, or its lookup's error.
+# The number of cached names at which the cache is cleared. The limit bounds memory use.
+NAMES_MAX: Final = 4_096
+
+# The addresses of a name, or the error of its lookup.
+_Result = tuple[str, ...] | OSError | UnicodeError
 
 
 class _Name:
     """The latest result for one host name, and the tasks that are waiting for the next result."""
 
     def __init__(self) -> None:
-        # None until the first lookup has ended or timed out. It stays available during the next
-        # lookup.
+        # The addresses or the error, or None until the first lookup has ended or timed out. The
+        # result stays available during the next lookup.
         self.result: _Result | None = None
+
         self.until_s = 0.0
-        self.lookup: Literal["idle", "queued", "running"] = "idle"  # Queued until it gets a thread.
+
+        # The state of the next lookup, which is "queued" until it gets a thread.
+        self.lookup: Literal["idle", "queued", "running"] = "idle"
+
         self.waiting: set[asyncio.Future[None]] = set()
 
 

@@ -21,7 +21,9 @@ import sys
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-SOCKET_ERRORS: Final = OSError, ValueError  # uvloop raises ValueError after the transport closes.
+# The errors of a transport's socket. uvloop raises `ValueError` after the transport closes.
+SOCKET_ERRORS: Final = OSError, ValueError
+
 # How long a peer may acknowledge nothing. With the kernel's delays, the limit stays below 30 s.
 SILENCE_S: Final = 27
 _UNANSWERED_MIN: Final = 2  # One unanswered packet proves nothing: it may have just been sent.
@@ -52,13 +54,14 @@ _TCP_KEEPIDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(
 class _TcpOption(NamedTuple):
     """A socket option, with its values for a usual and for a patient connection."""
 
-    number: int | None  # None if this system lacks the option.
+    number: int | None  # The option's number, or None if this system lacks the option.
     usual: int
     patient: int
 
 
-# Probes give up after 29 s, or after two hours for a patient connection. The silence counts from
-# the last acknowledgment, so frequent probes let a connection survive a longer interruption.
+# With these options, probes give up after 29 s, or after two hours for a patient connection. The
+# silence counts from the last acknowledgment, so frequent probes let a connection survive a longer
+# interruption.
 _OPTIONS: Final = (
     _TcpOption(_TCP_KEEPIDLE, usual=5, patient=15),
     _TcpOption(getattr(socket, "TCP_KEEPINTVL", None), usual=2, patient=60),
@@ -83,7 +86,10 @@ class Keepalive:
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
-        self._wait_s = 0  # Until the counters are read again. No peer can expire before then.
+
+        # The seconds until the counters are read again. No peer can expire before then.
+        self._wait_s = 0
+
         # The mode for which the socket's options are set, or None before the first check.
         self._is_patient: bool | None = None
 

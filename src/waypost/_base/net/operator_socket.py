@@ -28,14 +28,23 @@ from typing import Final
 HAS_OPERATOR_SOCKET: Final = hasattr(socket, "AF_UNIX") and hasattr(os, "geteuid")
 
 SOCKET_FILE: Final = "waypost.sock"
-CONNECTION_STRING_REQUEST: Final = b"LINE\n"  # The name of a symlink may follow.
-# Where root finds the node of another user. `serve --install` and the image use it.
-USUAL_DATA_DIR: Final = Path("/var/lib/waypost/data")
-_UNMAPPED_UID: Final = 65_534  # The kernel reports it for any user from another user namespace.
-_UCRED_BYTES: Final = 12  # The credentials on Linux. The uid is their second field.
-_XUCRED_BYTES: Final = 76  # The same on BSD.
 
-_TIMEOUT_S: Final = 3.0  # Short, so that an unresponsive node does not make commands hang.
+# The start of a request for a connection string. The name of a symlink may follow.
+CONNECTION_STRING_REQUEST: Final = b"LINE\n"
+
+# The data directory in which root finds the node of another user. `serve --install` and the image
+# use it.
+USUAL_DATA_DIR: Final = Path("/var/lib/waypost/data")
+
+# The uid that the kernel reports for any user from another user namespace.
+_UNMAPPED_UID: Final = 65_534
+
+_UCRED_BYTES: Final = 12  # The size of Linux's credentials, whose second field is the uid.
+_XUCRED_BYTES: Final = 76  # The size of BSD's credentials, whose second field is the uid.
+
+# How long to wait for the local node to respond on its Unix socket. The timeout is short so that an
+# unresponsive node does not make CLI commands hang.
+_TIMEOUT_S: Final = 3.0
 
 
 def bind_socket(data_dir: str) -> socket.socket:

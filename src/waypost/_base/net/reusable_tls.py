@@ -50,7 +50,7 @@ class ReusableTls(Connection):
     """
 
     spare_s_max: float
-    _first: asyncio.Protocol  # Of the first use, from `start` until `connection_made`.
+    _first: asyncio.Protocol  # The protocol of the first use, from `start` until `connection_made`.
 
     def __init__(self, open_connections: Connections, tls: TlsTransport) -> None:
         """Prepare the protocol for a completed handshake. ``start`` connects it."""
@@ -58,11 +58,11 @@ class ReusableTls(Connection):
         self._tls = tls
         self._expires_at = ssl.cert_time_to_seconds(tls.peer_certificate["notAfter"])
         self._use: _Use | None = None
-        self._is_sending = False  # This side has yet to end its output of the latest use.
-        self._is_receiving = False  # The peer has yet to end its output of the latest use.
+        self._is_sending = False  # Whether this side has yet to end its output of the latest use.
+        self._is_receiving = False  # Whether the peer has yet to end its output of the latest use.
         self._closed_at_s = 0.0  # When the latest use was closed.
         self._header = b""  # The start of a header whose rest has not arrived.
-        self._missing = 0  # The bytes of the current frame that have not arrived.
+        self._missing = 0  # The number of bytes of the current frame that have not arrived.
 
     @abstractmethod
     def on_spare(self) -> None:

@@ -30,20 +30,20 @@ _TLS_HELLO: Final = re.compile(
     rb"\x16\x03[\x00-\x03][\x00-\x40].\x01\x00..\x03[\x00-\x03]", re.DOTALL
 )
 
-# A match of that pattern, which completes bytes that are too few for it.
+# A match of `_TLS_HELLO`, which completes an input that is too short for the pattern.
 _SOME_HELLO: Final = b"\x16\x03\x01\x01\x00\x01\x00\x00\xfc\x03\x03"
 
 # The maximum payload of a TLS record (RFC 8446, section 5.1), and therefore of one read.
 _RECORD_BYTES: Final = 16 << 10
 
-# One read from the socket. asyncio reads 256 KB by default, for which the allocator maps and unmaps
-# memory every time.
+# The size of one read from the socket. asyncio reads 256 KB by default, for which the allocator
+# maps and unmaps memory every time.
 _BUFFER_BYTES: Final = 64 << 10
 
 _ALERT_S: Final = 2.0  # How long a server keeps a connection after it has refused the handshake.
 # The curve P-256. In OpenSSL 3.0, X25519 can take 5 times as long, and P-384 much longer.
 KEY_EXCHANGE: Final = "prime256v1"
-TCP_TRANSPORT: Final = "tcp_transport"  # What `get_extra_info` calls the transport below TLS.
+TCP_TRANSPORT: Final = "tcp_transport"  # The name for `get_extra_info` of the transport below TLS.
 
 
 def is_tls_hello(received: bytes) -> bool:
@@ -165,11 +165,13 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
         super().__init__()
         self._is_mutual = is_mutual
         self._is_server = server_hostname is None
-        self._has_sent_eof = False  # This side has sent close_notify.
-        self._has_received_eof = False  # The peer's close_notify has arrived.
-        self._has_closed = False  # This side has ended the connection with `close`.
-        # Gives the server's certificate in DER encoding, or fails with OSError.
+        self._has_sent_eof = False  # Whether this side has sent `close_notify`.
+        self._has_received_eof = False  # Whether the peer's `close_notify` has arrived.
+        self._has_closed = False  # Whether this side has ended the connection with `close`.
+
+        # A future for the server's certificate, in DER encoding. It can fail with `OSError`.
         self.handshake: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(

@@ -15,8 +15,8 @@ class TunnelEnd(Connection):
         super().__init__(open_connections)
         self.tunnel: Tunnel | None = None
         self.input = b""
-        self.is_lost = False  # The connection has closed.
-        self.is_broken = False  # It has ended with a reset or another error.
+        self.is_lost = False  # Whether the connection has closed.
+        self.is_broken = False  # Whether the connection has ended with a reset or another error.
         # The other end, to which input is written directly, or None to use `Tunnel.copy`.
         self.sink: TunnelEnd | None = None
 

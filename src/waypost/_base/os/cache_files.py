@@ -9,8 +9,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, Final
 
-# What Waypost itself keeps in the cache of a systemd unit, beside the program's files.
+# The directory for Waypost's own files in the cache of a systemd unit, beside the program's files.
 _OWN_DIRECTORY: Final = "waypost"
+
 MEMBERS_FILE: Final = "members-{fingerprint}.json"
 SUPERSEDED_FILE: Final = "superseded.json"
 ORIGINAL_FILE: Final = "original.json"

@@ -184,7 +184,9 @@ class ClientThread(ClientLoop):
             lambda _, context: log.error(context["message"], exc_info=context.get("exception"))
         )
         self.clients: set[Client] = set()
-        self.count = 0  # The clients that are open or being opened.
+        self.count = 0  # The number of clients that are open or being opened.
+
+        # A flag that is set when the thread has ended.
         self.has_ended = start_thread(self._serve, "waypost client")
 
     def stop(self) -> None:

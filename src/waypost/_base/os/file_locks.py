@@ -87,7 +87,9 @@ class ByteLock:
     def __init__(self, file: int, byte: int) -> None:
         self._file = file
         self._byte = byte
-        self._is_exclusive: bool | None = None  # None while this process holds no lock.
+
+        # The kind of lock that this process holds, or None if it holds none.
+        self._is_exclusive: bool | None = None
 
     def share(self) -> None:
         """Take a shared lock. Block while another process holds an exclusive one."""

@@ -14,7 +14,8 @@ from typing import Final
 
 File = int  # The handle of an open file.
 
-_READ_BYTES_MAX: Final = 1 << 30  # macOS and Windows reject reads of 2 GiB or more.
+# The size of one read. macOS and Windows reject reads of 2 GiB or more.
+_READ_BYTES_MAX: Final = 1 << 30
 
 if sys.platform == "win32":
     import ctypes

@@ -14,8 +14,11 @@ lazy import ctypes
 
 from waypost._base.os.threads import hub_cleanups, unpatched
 
-_OVERFLOW_BYTES: Final = 2 << 20  # More than a pipe holds, which is 1 MiB with large pages.
-_c_callbacks: Final[list[object]] = []  # Keeps them alive while the C library may call them.
+# More bytes than a pipe holds, which is 1 MiB on systems with large pages.
+_OVERFLOW_BYTES: Final = 2 << 20
+
+# References that keep callbacks alive while the C library may call them.
+_c_callbacks: Final[list[object]] = []
 
 # How long a fork and a paused thread wait for each other. Each normally takes milliseconds. The
 # limit ends a deadlock if the forking thread holds a lock that the other thread needs.
@@ -45,8 +48,12 @@ class UwsgiForkPause:
         self._run_on_thread = run_on_thread
         self._reader, self._writer = os.pipe()
         self._master_pid = os.getpid()
-        self._unread_bytes = 0  # The master must read these from the pipe to unblock the thread.
-        self._is_python_fork = False  # Such a fork holds the GIL, and needs no pause.
+
+        # The bytes that the master must still read from the pipe to unblock the thread.
+        self._unread_bytes = 0
+
+        # True during a fork by Python, which holds the GIL and needs no pause.
+        self._is_python_fork = False
 
     def install(self) -> None:
         os.register_at_fork(before=self._note_python_fork)

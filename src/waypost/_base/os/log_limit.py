@@ -25,7 +25,9 @@ class LogLimit:
     def __init__(self, lines: int, interval_s: float) -> None:
         self._lines = lines
         self._interval_s = interval_s
-        self._intervals: dict[object, _Interval] = {}  # The latest of each key, oldest first.
+
+        # The latest interval of each key, oldest first.
+        self._intervals: dict[object, _Interval] = {}
 
     def admit(self, key: object, now_s: float, text: str | None = None) -> bool:
         """Count a line, and return True if it may be logged.

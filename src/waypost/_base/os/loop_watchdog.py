@@ -10,10 +10,11 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-# Each ping wakes two threads, which costs an idle process as much as its connection does.
+# How often the watchdog pings the application's event loop. Each ping wakes two threads, which
+# costs an idle process as much as its connection does.
 PING_INTERVAL_S: Final = 5.0
 
-# After this many intervals without a response, the loop counts as blocked. They add up to one
+# The loop counts as blocked after this many ping intervals without a response. They add up to one
 # minute, which avoids false alarms when the loop is merely busy.
 MISSED_PINGS_MAX: Final = 12
 

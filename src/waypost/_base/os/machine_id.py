@@ -4,7 +4,7 @@ import hashlib
 from pathlib import Path
 from typing import Final
 
-_DIGITS: Final = 16  # Enough that no two machines of a team collide.
+_DIGITS: Final = 16  # The length of an id, which is enough that no two machines of a team collide.
 
 
 def machine_id(root: Path = Path("/")) -> str:

@@ -4,11 +4,12 @@ import sys
 from typing import Final
 lazy import resource
 
-# The limit to assume on Windows, which has no `getrlimit`. It is that of the Windows C runtime,
-# which does not apply to sockets.
+# The open-file limit to assume on Windows, which has no `getrlimit`. The value is the limit of the
+# Windows C runtime, which does not apply to sockets.
 UNKNOWN: Final = 8192
 
-# The limit to use if the system imposes none. A very high one can slow down child processes.
+# The open-file limit to use if the system imposes none. A very high limit can slow down child
+# processes.
 UNLIMITED: Final = 1 << 20
 
 

@@ -52,7 +52,10 @@ class _Line(NamedTuple):
 
 class _QueuedLine(NamedTuple):
     line: _Line
-    pid: int  # The process that has queued it. A forked child inherits the lines of its parent.
+
+    # The process that has queued the line. A forked child inherits the lines of its parent.
+    pid: int
+
     deadline_s: float
 
 

@@ -15,7 +15,7 @@ def _existing(*names: str) -> tuple[int, ...]:
 # can send to a single child process.
 STOP: Final = _existing("SIGTERM", "SIGINT", "SIGBREAK")
 
-HANGUP: Final = _existing("SIGHUP")  # Empty if the system lacks the signal.
+HANGUP: Final = _existing("SIGHUP")  # SIGHUP, if the system has it.
 _CONTROL_C_EXIT: Final = 0xC000013A  # The exit code on Windows after an unhandled Ctrl-Break.
 
 

@@ -34,7 +34,9 @@ _CHUNK_BYTES = 65_536
 _PIPE_BYTES_MAX = 2**20  # The capacity to which a program without privileges can enlarge its pipe.
 # The pause after copying little output, so that a chatty program wakes us once for many lines.
 _GATHER_S = 0.001
-# A program that writes more between two copies could fill its pipe during the pause.
+
+# The most output that counts as little. A program that writes more between two copies could fill
+# its pipe during the pause of `_GATHER_S`.
 _LITTLE_BYTES = _CHUNK_BYTES // 4
 
 
@@ -97,7 +99,10 @@ class Supervision:
         self._wrapper = wrapper
         self._program = program
         self._has_wrapper = True
-        self._is_running = True  # True while the main process runs. Its descendants may outlive it.
+
+        # Whether the program's main process runs. Its descendants may outlive it.
+        self._is_running = True
+
         # The time from which all remaining processes get SIGKILL, or None if none is planned.
         self._kill_at: float | None = None
         try:

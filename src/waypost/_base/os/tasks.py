@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from waypost._base.os.safe_logging import report_fault
 
-RESTART_S: Final = 1.0  # This delay is shorter than a lease, and a lasting fault costs little CPU.
+# The delay before a restart. It is shorter than a lease, and a lasting fault costs little CPU.
+RESTART_S: Final = 1.0
 
 
 def start_task[T](name: str, work: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:

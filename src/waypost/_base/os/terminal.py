@@ -14,7 +14,8 @@ from typing import Final
 
 from waypost.errors import redacted
 
-# Unsafe to print: control characters, line separators, bidirectional controls and surrogates.
+# The characters that are unsafe to print: control characters, line separators, bidirectional
+# controls and surrogates.
 _CONTROL_CHARACTERS: Final = re.compile(
     r"[\x00-\x1f\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]"
 )

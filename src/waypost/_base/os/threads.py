@@ -25,8 +25,11 @@ lazy import asyncio
 from waypost._base.os.safe_logging import own_threads, remember_main_hub, report_fault
 from waypost.errors import Invalid
 
-OsLock = _thread.RLock  # Reentrant, and not patched by gevent. Never wait for I/O while holding it.
-HUB_EXIT_S: Final = 1.0  # The exit waits this long for a thread to destroy its hub (normally 1 ms).
+# A reentrant lock that gevent does not patch. Do not wait for I/O while holding it.
+OsLock = _thread.RLock
+
+# How long the exit waits for a thread to destroy its hub, which normally takes a millisecond.
+HUB_EXIT_S: Final = 1.0
 
 
 def refuse_eventlet(*, is_selected: bool = False) -> None:

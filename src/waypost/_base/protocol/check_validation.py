@@ -43,7 +43,8 @@ _WITHOUT_CONTROL_CHARS: Final = re.compile(r"[^\x00-\x1f\x7f]+")
 _METHOD: Final = re.compile(r"[A-Z]{1,16}")
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}")
 
-# Checks may not set the headers that control framing, because that would enable request smuggling.
+# The headers that control HTTP request framing. Checks may not set them, because that would enable
+# request smuggling.
 FRAMING: Final = frozenset(("connection", "content-length", "transfer-encoding", "upgrade"))
 
 _URL: Final = re.compile(

@@ -7,7 +7,8 @@ sign, and also accept days (``30d``) and a plain number of seconds.
 import re
 from typing import Final
 
-# As in Go, microseconds can be written with either the micro sign or the Greek letter mu.
+# The number of nanoseconds in each unit. As in Go, microseconds can be written with either the
+# micro sign or the Greek letter mu.
 _UNIT_NS: Final = {
     "ns": 1,
     "us": 10**3,
@@ -26,7 +27,10 @@ _TERMS: Final = re.compile(rf"(?:{_TERM.pattern})+")
 
 # Matches the strings that `parse_duration` accepts, for JSON schemas.
 DURATION_PATTERN: Final = rf"^(?:{_NUMBER}|{_TERMS.pattern})$"
-DURATION_CHARS_MAX: Final = 256  # Keeps the parser from doing arithmetic on huge integers.
+
+# This limit keeps the parser from doing arithmetic on huge integers.
+DURATION_CHARS_MAX: Final = 256
+
 _NS_MAX: Final = 2**63 - 1  # The longest duration that Go can represent, about 292 years.
 
 

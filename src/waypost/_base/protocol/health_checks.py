@@ -32,18 +32,24 @@ OpenKind = Literal["ttl", "http", "tcp", "grpc", "manual", "alias"]
 
 CheckKind = Literal[OpenKind, "script"]
 """The kind of a health check: "ttl", "http", "tcp", "grpc", "manual", "alias" or "script"."""
-DIALLED_KINDS: Final = ("http", "tcp", "grpc")  # For these, a node connects to the target.
+
+# The check kinds for which a node opens a connection to the target.
+DIALLED_KINDS: Final = ("http", "tcp", "grpc")
+
 CheckStatus = Literal["passing", "warning", "critical"]
 """The result of a health check."""
 NodeName = str
 
-# The parts are (service, instance id, node, check id). Either the service and the instance id are
-# empty, or the node is.
+# The key of a check as (service, instance id, node, check id). Either the service and the instance
+# id are empty, or the node is empty.
 CheckKey = tuple[ServiceName, InstanceId, NodeName, str]
 
-# A shorter interval would detect failures sooner, but would put more load on the target.
+# The default probe interval. A shorter interval would detect failures sooner, but would put more
+# load on the target.
 INTERVAL_MS_DEFAULT: Final = 10_000
-TIMEOUT_MS_DEFAULT: Final = 10_000  # As in Consul's HTTP and TCP checks.
+
+# The default probe timeout. Consul uses the same default for HTTP and TCP checks.
+TIMEOUT_MS_DEFAULT: Final = 10_000
 
 # The id of the check that shows whether a machine is alive. The name is Consul's. The session of an
 # agent is a TTL check with this id. A machine without an agent has no stored check, and always

@@ -6,8 +6,8 @@ from typing import Final
 from waypost.errors import Invalid
 from waypost.model import MTLS_KEY
 
-# The port of an instance that listens on none, such as a Celery worker. It belongs to the Discard
-# Protocol, so it is harmless.
+# The port of an instance that does not listen on any port, such as a Celery worker. Port 9 belongs
+# to the Discard Protocol, so it is a harmless placeholder.
 PLACEHOLDER_PORT: Final = 9
 
 EVERYWHERE: Final = ("0.0.0.0", "::")

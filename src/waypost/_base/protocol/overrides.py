@@ -9,7 +9,9 @@ from waypost.model import Cause, InstanceId, ServiceName
 from waypost.model._limits import WEIGHT_MAX
 
 WHY_OPERATOR: Final = "drained by an operator"
-REASON_CHARS_MAX: Final = 480  # An operator's reason must fit in a record after the prefix.
+
+# The maximum length of an operator's reason, which must fit in a record after the prefix.
+REASON_CHARS_MAX: Final = 480
 
 
 class InstanceOverride(msgspec.Struct, frozen=True):

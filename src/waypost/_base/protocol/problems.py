@@ -11,7 +11,7 @@ Severity = Literal["critical", "error", "warning"]
 consumers are harmed, and ``warning`` that the registry works but needs attention.
 """
 
-# Each kind of problem has an alert and a runbook entry named `Waypost<kind>`.
+# The kinds of problems. Each kind has an alert and a runbook entry named `Waypost<kind>`.
 KINDS: Final = (
     "NoQuorum",
     "MemberDown",
@@ -55,7 +55,9 @@ KINDS: Final = (
     "UpgradeUnfinished",
 )
 
-CLOCK_POOR_S: Final = 60  # This skew is reported. More makes the audit log's timestamps misleading.
+# The clock skew from which a problem is reported. A larger skew makes the audit log's timestamps
+# misleading.
+CLOCK_POOR_S: Final = 60
 
 
 class NodeProblem(msgspec.Struct, frozen=True, gc=False):

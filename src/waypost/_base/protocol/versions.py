@@ -15,10 +15,12 @@ from typing import Final
 
 import msgspec
 
-V1: Final = 1  # Waypost 1.0, and any log that contains no `RaiseVersion` command.
-V2: Final = 2  # Waypost 1.1.
-V3: Final = 3  # Waypost 1.2.
-NEWEST: Final = V3  # The highest that this build supports. New clusters start with it.
+V1: Final = 1  # The version of Waypost 1.0, and of any log that contains no `RaiseVersion` command.
+V2: Final = 2  # The version of Waypost 1.1.
+V3: Final = 3  # The version of Waypost 1.2.
+
+# The highest cluster version that this build supports. New clusters start with this version.
+NEWEST: Final = V3
 
 
 class Build(msgspec.Struct, frozen=True, gc=False):

@@ -17,13 +17,14 @@ from waypost._server.runtime.scheduler import Priority, Wakeup, scheduler
 # The target size of a response chunk, which matches asyncio's default write buffer limit.
 CHUNK_BYTES: Final = 65_536
 
-_SORTED_AT_ONCE: Final = 4_096  # Sorting this many items takes about one slice.
+# The number of items to sort at a time. Sorting this many items takes about one slice.
+_SORTED_AT_ONCE: Final = 4_096
 
 # The number and the total size of rows that the slowest API renders in about 25 ms.
 _LARGE_ROWS: Final = 1_000
 _LARGE_BYTES: Final = 256 << 10
 
-# The rows of one step. At this size, a step's overhead is negligible.
+# The total size of the rows in one step, which makes the overhead of a step negligible.
 _BATCH_BYTES: Final = 16 << 10
 
 # A computation that yields wherever it may be paused, and returns its result.

@@ -33,20 +33,22 @@ YOUNG_S: Final = 0.025
 # clients would grow for hours, until its heap had doubled.
 FULL_S: Final = 300.0
 
-# For automatic collections, which only matter in one long callback.
+# The threshold for automatic collections, which only matters during one long callback.
 _YOUNG_THRESHOLD: Final = 10_000
 
 _NEVER: Final = 2**31 - 1  # The highest threshold, which disables automatic full collections.
 _CHECK_EVERY: Final = 5  # The fewest young collections between two checks of the heap's size.
 
-# The least time between two such checks. A check can end in a cheap full collection, so this limits
-# those to 1% of the time.
+# The minimum time between two checks of the heap's size. A check can end in a cheap full
+# collection, so this limits such collections to 1% of the time.
 _CHECK_S: Final = 2.5
 
-_CHEAP_S: Final = 0.02  # A full collection is cheap if its expected pause is shorter.
-_BLOCK_S: Final = 0.3e-6  # A full collection's time for each new memory block, on a slow machine.
+_CHEAP_S: Final = 0.02  # The expected pause below which a full collection counts as cheap.
 
-# After less growth than this (about 500 KB), a full collection cannot free much.
+# The time that a full collection takes for each new memory block, on a slow machine.
+_BLOCK_S: Final = 0.3e-6
+
+# The growth of the heap below which a full collection cannot free much. It is about 500 KB.
 _GROWTH_BLOCKS: Final = 5_000
 
 # The number of measurements over which the peak number of connections is taken. Requests can
@@ -127,6 +129,7 @@ class Collector:
         self._young_collected_at_cpu_s = thread_time()
 
     def _check_heap(self) -> None:
+        """Run a full collection if the heap has grown enough."""
         self._connection_counts.append(self._connections())
         is_due = is_full_collection_due(
             blocks=sys.getallocatedblocks(),

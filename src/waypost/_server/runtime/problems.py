@@ -31,10 +31,11 @@ from waypost.model._names import command_argument
 
 log = logging.getLogger("waypost.server")
 
-# Returns the current problems of one component. It must be cheap to call.
+# A function that returns the current problems of one component. It must be cheap to call.
 Finder = Callable[[], Iterable[NodeProblem]]
 
-Shows = Callable[[str], bool]  # Whether the reader of the problems may see a service.
+# A function that returns True if the reader of the problems may see a service.
+Shows = Callable[[str], bool]
 
 # A finder that also receives whether the reader may see private problems.
 FilteredFinder = Callable[[Shows, bool], Iterable[NodeProblem]]
@@ -43,11 +44,14 @@ FilteredFinder = Callable[[Shows, bool], Iterable[NodeProblem]]
 # problem is logged once two consecutive checks have found it, so a normal election is not logged.
 LOG_EVERY_NS: Final = 1_000_000_000
 
-# A node logs no problems for this long, because its peers may still be starting too.
+# How long a node waits before it logs problems, because its peers may still be starting too.
 STARTING_NS: Final = 3_000_000_000
 
-NAMES_MAX: Final = 5  # Keeps a message on a few lines.
-RECENT_MAX: Final = 200  # This many logged events cover several outages in little memory.
+# The maximum number of names in a message, which keeps the message on a few lines.
+NAMES_MAX: Final = 5
+
+# The number of logged events that are retained. It covers several outages in little memory.
+RECENT_MAX: Final = 200
 
 # The minimum time between the tracebacks of a component, which may fail at every write.
 CRASH_LOG_EVERY_S: Final = 60.0
@@ -155,7 +159,7 @@ class Problems:
         self._logged: set[_Key] = set()  # The current problems whose messages have been logged.
         # The problems whose beginning has been logged, but not yet their end.
         self._open: dict[_Trouble, NodeProblem] = {}
-        self._gone: set[_Trouble] = set()  # The open ones that the previous check did not find.
+        self._gone: set[_Trouble] = set()  # The open problems that the previous check did not find.
         self._recent: deque[_LoggedEvent] = deque(maxlen=RECENT_MAX)
 
     def add(self, finder: Finder, *, is_private: bool = False) -> None:

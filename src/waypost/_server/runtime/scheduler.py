@@ -26,9 +26,9 @@ from waypost._server.tenants import FairQueue
 # A stall is reported for at least this long, which covers the usual scrape intervals.
 STALL_WINDOW_S: Final = 60.0
 
-# A write needs several iterations on each node, so an iteration must be much shorter than the
-# heartbeat interval. Slices are measured in CPU time, so a busy machine does not cause short work
-# to be split.
+# The length of a slice. A write needs several iterations on each node, so an iteration must be much
+# shorter than the heartbeat interval. Slices are measured in CPU time, so a busy machine does not
+# cause short work to be split.
 TIME_SLICE_S: Final = 0.002
 
 # The most queued callbacks, or steps in `Scheduler.run`, per slice. uvloop postpones writing to a
@@ -52,7 +52,7 @@ class StallMeter:
         # The thread's CPU time at the last measurement, or None before the first one.
         self._measured_cpu_s: float | None = None
         self._stall_s = 0.0  # The longest iteration in the current window of `STALL_WINDOW_S`.
-        self._previous_stall_s = 0.0  # The longest one in the previous window.
+        self._previous_stall_s = 0.0  # The longest iteration in the previous window.
         self._window_end_s = 0.0
         # Receives the thread's CPU time, and runs often while the event loop is busy.
         self.on_measured: Callable[[float], None] | None = None
@@ -108,10 +108,12 @@ class Scheduler:
         self._queues = [FairQueue[Callback]() for _ in Priority]
         # The callbacks from `call_together` that have not run yet.
         self._together: list[Callback] = []
-        self._is_scheduled = False  # `_iterate` will run in the next iteration. False while idle.
+
+        # True if `_iterate` will run in the next iteration, and False while idle.
+        self._is_scheduled = False
 
         # The current slice
-        self._is_spent = False  # The current slice has ended.
+        self._is_spent = False  # True once the current slice has ended.
         self._until_cpu_s = 0.0  # The thread's CPU time at which the current slice ends.
         # The earliest wall-clock time at which the slice can end. Reading the CPU time is a system
         # call, which is too slow to make for every request.

@@ -12,9 +12,10 @@ log = logging.getLogger("waypost.server")
 
 TICK_S: Final = 0.25  # The interval of the periodic work, too short for a person to notice.
 
-# A longer gap between two ticks or lease checks is a stall. The node cannot receive renewals during
-# a stall, so all leases are extended afterwards. A stall is *long* if the gap exceeds this limit
-# even without the normal sleep of `TICK_S`. Only long stalls are counted and logged.
+# The longest gap between two ticks or lease checks that does not count as a stall. The node cannot
+# receive renewals during a stall, so all leases are extended after the stall. A stall is *long* if
+# the gap exceeds this limit even without the normal sleep of `TICK_S`. Only long stalls are counted
+# and logged.
 STALL_S: Final = 0.5
 
 # A longer gap is a sign of overload. It must show before clients find the node late, after 0.5 s.
@@ -44,7 +45,7 @@ class Ticker:
         self._awake_s = 0.0  # The time of the last tick or lease check.
         self._prompt_from_s = 0.0
         self.scheduler = scheduler()
-        self.stalls = 0  # Counts only long stalls (see `STALL_S`).
+        self.stalls = 0  # The number of long stalls so far (see `STALL_S`).
 
     @property
     def is_prompt(self) -> bool:
@@ -85,6 +86,7 @@ class Ticker:
         self._check_leases()
 
     def _notice_stall(self) -> None:
+        """Call ``on_stall`` if too much time has passed since the last tick or lease check."""
         # Use the event loop's clock, because tests may fake the node's clock.
         now_s = self._loop.time()
         gap_s = now_s - self._awake_s

@@ -20,10 +20,11 @@ from waypost._server.runtime.scheduler import scheduler
 # How early a callback may run. It is a little longer than a busy leader's heartbeat interval.
 EARLY_S: Final = 0.055
 
-_NO_DEADLINE: Final = inf  # `Wakeups._next_s` while no callback waits. Every deadline is earlier.
+# The value of `Wakeups._next_s` while no callback is waiting. Every deadline is earlier.
+_NO_DEADLINE: Final = inf
 
-# `Wakeups._next_s` while `_run` is about to start or is running. No deadline is earlier, so a new
-# callback does not set the timer during that time.
+# The value of `Wakeups._next_s` while `_run` is about to start or is running. No deadline is
+# earlier than this value, so a new callback does not set the timer during that time.
 _RUNNING: Final = -inf
 
 

@@ -46,10 +46,14 @@ class AllowedAddresses:
             own_host: The host at which other machines reach this node, or "" if the node listens
                 only on loopback.
         """
-        # From `--check-allow`, or None if the option was not given.
+
+        # The networks from `--check-allow`, or None if the option was not given.
         self._networks = None if networks is None else tuple(map(_network, networks))
+
         self._own_host = own_host
-        # Cached, because every health probe calls it.
+
+        # Returns the `Permission` for an address. It is cached, because every health probe calls
+        # it.
         self.judge = lru_cache(maxsize=65_536)(self._judge)
 
     def registered_from(self, client: str) -> str:

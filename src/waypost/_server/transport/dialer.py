@@ -26,11 +26,12 @@ from waypost._server.tenants import SharedLimit
 from waypost._server.transport.allowed_addresses import ANYWHERE, AllowedAddresses
 from waypost._server.transport.lookup_shares import LookupShares
 
-# Prevents health checks from being used to flood a target with concurrent connections.
+# The maximum number of concurrent connections to one address. The limit prevents health checks from
+# being used to flood a target.
 CONNECTIONS_PER_ADDRESS_MAX: Final = 256
 
-# A connection counts toward that limit for at least this long, even if it is closed earlier, which
-# limits the connection rate as well.
+# A connection counts toward `CONNECTIONS_PER_ADDRESS_MAX` for at least this long, even if it is
+# closed earlier. That limits the connection rate as well.
 COUNTED_S: Final = 1.0
 
 # How long a DNS lookup is cached, whether it succeeded or failed. The time is short, so that DNS
@@ -48,7 +49,8 @@ class Dialer:
         self._own_names = own_names
         self.policy = policy or AllowedAddresses()
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=LookupShares())
-        # The open or recent connections to each address (see `COUNTED_S`).
+
+        # The number of open or recent connections per address. See `COUNTED_S`.
         self._counted: dict[Address | None, SharedLimit] = {}
 
     async def load_names(self, host: str, registered_from: str) -> None:

@@ -18,11 +18,12 @@ from waypost._base.os.open_files import files_max
 
 log = logging.getLogger("waypost.server")
 
-# Clients cannot use one eighth of the descriptors, which leaves room for log files, peer
-# connections and health probes.
+# The divisor that determines how many file descriptors are reserved. Clients cannot use one eighth
+# of the descriptors, which leaves room for log files, peer connections and health probes.
 RESERVE_SHARE: Final = 8
 
-WARN_EVERY_S: Final = 10.0  # A flood of rejected connections must not flood the log too.
+# The minimum time between warnings, so that a flood of rejected clients does not flood the log.
+WARN_EVERY_S: Final = 10.0
 
 
 class Files:
@@ -30,8 +31,10 @@ class Files:
 
     def __init__(self) -> None:
         self.max = files_max()
-        # The connections rejected for lack of descriptors, by protocol.
+
+        # The number of connections rejected for lack of descriptors, by protocol.
         self.refused = {"native": 0, "http": 0, "dns": 0}
+
         self._warnings = LogLimit(1, WARN_EVERY_S)
 
     @property

@@ -14,7 +14,7 @@ from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 # The most names that stay when the full cache is cleared. Half keeps the clearing rare.
 RETAINED_MAX: Final = NAMES_MAX // 2
 
-# The names that `use` keeps once there are too many. Half keeps its sorting rare.
+# The number of names that `use` keeps once there are too many. Half keeps its sorting rare.
 _RETAINED_AFTER_TRIM: Final = RETAINED_MAX // 2
 
 

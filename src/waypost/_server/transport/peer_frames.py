@@ -17,12 +17,13 @@ from waypost._base.protocol.native.commands import Origin, Outcome
 from waypost._base.protocol.versions import Build
 from waypost.errors import Invalid, repr_without
 
-# The first field of each handshake message. Version 1 belongs to builds that were never released,
-# and is rejected. Higher versions are accepted, because only a later release can know whether it is
-# compatible with this one.
+# The version of the peer protocol, which is the first field of each handshake message. Version 1
+# belongs to builds that were never released, and is rejected. Higher versions are accepted, because
+# only a later release can know whether it is compatible with this one.
 PEER_VERSION: Final = 2
 
-# A frame between members has room for the largest log entry and the message that contains it.
+# The maximum size of a frame sent between cluster members. The limit leaves room for the largest
+# possible log entry and the message that contains it.
 PEER_BYTES_MAX: Final = 96 << 20
 
 # Handshake frames
@@ -67,7 +68,11 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lineage: int
     nid: int  # The sender's node id.
     name: str
-    nonce: int  # Random for each process, so that peers can detect two with the same node id.
+
+    # A random number that each process generates at startup. Peers use the number to detect two
+    # processes with the same node id.
+    nonce: int
+
     address: str  # The `host:port` at which peers can reach the sender's native port.
     build: Build
     # The node id of the intended recipient, by which the receiver detects connections meant for a
@@ -76,7 +81,9 @@ class PeerHello(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # The SHA-256 hash of the sender's public key. The receiver ignores the transmitted value, and
     # computes the hash from the key in the TLS handshake instead.
     key: bytes = b""
-    has_disk: bool = True  # False if the sender has no copy of the log, and only follows etcd.
+
+    # False if the sender has no copy of the log, and only follows the log in etcd.
+    has_disk: bool = True
 
 
 class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -86,8 +93,12 @@ class BootstrapRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nid: int
     name: str
     address: str
-    names: list[str]  # From the sender's `--cluster` option, or empty if it joins a cluster.
-    # The sender already has a cluster, and only wants to know who is at this address.
+
+    # The node names from the sender's `--cluster` option. The list is empty if the sender is
+    # joining an existing cluster.
+    names: list[str]
+
+    # True if the sender already has a cluster, and only wants to know who is at this address.
     has_cluster: bool = False
 
 
@@ -98,18 +109,24 @@ class BootstrapResponse(msgspec.Struct, frozen=True, array_like=True, gc=False):
     nid: int
     name: str
     cluster: str = ""  # The cluster id, or "" if the node has no cluster yet.
-    # The node's latest configuration, as an encoded `Epoch`. It may be empty even with a cluster.
+
+    # The node's latest configuration, as an encoded `Epoch`. It may be empty even if `cluster` is
+    # set.
     epoch: bytes = b""
-    # A majority of the members has stored all entries of the previous epochs.
+
+    # Whether a majority of the members has stored all entries of the previous epochs.
     released: bool = False
-    # By node id. They are sent separately, because the configuration of a single-node cluster may
-    # not include an address.
+
+    # The address of each node, by node id. The addresses are sent separately because the
+    # configuration of a single-node cluster may not include an address.
     addresses: dict[int, str] = {}
-    # The highest version that the node supports. Only a node without a cluster sets it.
+
+    # The highest cluster version that the node supports. Only a node without a cluster sets it.
     max_cluster_version: int = 0
-    # The cluster must enable authentication, and the node has not seen that happen yet. Until then,
-    # the log looks like that of an open registry. A node without a cluster reports whether its own
-    # options require authentication.
+
+    # True if the cluster must enable authentication, and the node has not seen that happen yet.
+    # Until authentication is enabled, the log looks like that of an open registry. A node without a
+    # cluster reports whether its own options require authentication.
     bootstraps_secured: bool = False
 
 
@@ -142,7 +159,7 @@ class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     cluster: str
-    name: str  # Of the expected member.
+    name: str  # The name of the expected member.
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -150,8 +167,12 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     request_id: int
     parts: list[bytes]
-    origins: list[Origin | None]  # The client of each part. Empty if no write has a client.
-    # The API protocol of each part. Empty if the server itself generated all of the writes.
+
+    # The client that sent each write in `parts`. The list is empty if no write has a client.
+    origins: list[Origin | None]
+
+    # The API protocol through which each write in `parts` arrived. The list is empty if the server
+    # itself generated all of the writes.
     protocols: list[str] = []
 
 
@@ -212,11 +233,13 @@ class StreamBegin(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     stream: int  # The id of the transfer, which all of its messages repeat.
-    index: int  # Of the last log entry that the snapshot includes.
-    # The term of the leader that wrote that entry, as (epoch, round, node id).
+    index: int  # The index of the last log entry that the snapshot includes.
+
+    # The term of the leader that wrote the entry at `index`, as (epoch, round, node id).
     ballot: tuple[int, int, int]
-    kind: int  # The type of that entry, which shows whether it ended its epoch.
-    chain: int  # The header checksum of that entry.
+
+    kind: int  # The type of the entry at `index`, which shows whether that entry ended its epoch.
+    chain: int  # The header checksum of the entry at `index`.
     epoch: bytes
 
 

@@ -20,16 +20,16 @@ from waypost.errors import ProtocolViolation
 
 log = logging.getLogger("waypost.cluster")
 
-# The limit on the partially received frames of all peers. Above it, peers that are not known
-# members are disconnected. A new member may send data before this node learns about the membership
-# change, so the limit is twice as high as such a member needs.
+# The maximum total size of the partially received frames from all peers. Above this limit, peers
+# that are not known members are disconnected. A new member may send data before this node learns
+# about the membership change, so the limit is twice as high as such a member needs.
 UNFINISHED_BYTES_MAX: Final = 32 << 20
 
 # How long an old connection stays open after the cluster secret changes. This leaves time for one
 # attempt to connect with the new secret.
 REPLACE_S: Final = 1.0
 
-# The disconnected peers to remember. A node can have a new name after every start.
+# The number of disconnected peers to remember. A node can have a new name after every start.
 DEPARTED_MAX: Final = 1_024
 
 
@@ -66,7 +66,9 @@ class InboundPeers:
         self._on_left = on_left
         self._loop = asyncio.get_running_loop()
 
-        self.current: dict[int, InboundConnection] = {}  # Each peer's latest one, by node id.
+        # The latest connection of each connected peer, by node id.
+        self.current: dict[int, InboundConnection] = {}
+
         # The earlier connections of peers that have reconnected with other credentials.
         self._replaced: set[InboundConnection] = set()
         self.last_contact_ns: dict[int, int] = {}  # The time of each peer's last frame, by node id.
@@ -157,7 +159,7 @@ class InboundConnection(asyncio.Protocol):
         self._peers = peers
         self._transport = transport
         self._reader = FrameReader(PEER_BYTES_MAX)
-        self.unfinished_bytes = 0  # Of the frame that has been received only in part.
+        self.unfinished_bytes = 0  # The size of the frame that has been received only in part.
 
     def data_received(self, data: bytes) -> None:
         try:

@@ -29,23 +29,25 @@ from waypost.model._limits import REQUEST_BYTES_MAX
 
 log = logging.getLogger("waypost.cluster")
 
-# The send buffer of each peer, which bounds the memory for a slow or unresponsive one.
+# The maximum size of the send buffer for each peer. The limit bounds the memory used for messages
+# to a slow or unresponsive peer.
 UNSENT_BYTES_MAX: Final = 8 << 20
 
-# Messages up to this size are still accepted until the send buffer reaches twice that limit. A
-# backlog of large messages therefore does not cause heartbeats to be dropped.
+# Messages up to this size are still accepted until the send buffer reaches twice
+# `UNSENT_BYTES_MAX`. A backlog of large messages therefore does not cause heartbeats to be dropped.
 SMALL_BYTES: Final = 4 << 10
 
 # The timeout for connecting to a peer's IP address, and again for its handshake response. Neither
 # step takes more than two round trips, so a short timeout is enough.
 CONNECT_S: Final = 1.0
 
-# The first delay is short, so that a brief network interruption does not trigger an election. The
-# cap ensures that a peer is reconnected soon after it recovers.
+# The backoff between attempts to reconnect to a peer. The first delay is short so that a brief
+# network interruption does not trigger an election. The cap ensures that a peer is reconnected soon
+# after it recovers.
 RECONNECT: Final = Backoff(base_ms=20, cap_ms=500)
 
-# A connection that has stayed open this long is reopened immediately if it closes. Others are
-# reopened with backoff, to avoid a busy loop.
+# A connection that has stayed open this long is reopened immediately if it closes. Other
+# connections are reopened with backoff, to avoid a busy loop.
 STABLE_S: Final = 1.0
 
 
@@ -95,7 +97,7 @@ class PeerLink(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
 
         # The current connection, or the current attempt to connect
-        self.is_up = False  # The handshake has succeeded, and the connection is still open.
+        self.is_up = False  # Whether the handshake has succeeded and the connection is still open.
         self.credentials = PeerCredentials()
         self._transport: asyncio.Transport | None = None
         self._reader = FrameReader(REQUEST_BYTES_MAX)
@@ -107,13 +109,17 @@ class PeerLink(asyncio.Protocol):
         self._outbox: list[bytes] = []  # The frames for the next `flush`.
         self._outbox_bytes = 0
         self._is_flush_due = False
-        self._has_sent = False  # A frame has been written since the last call of `ping`.
+        self._has_sent = False  # Whether a frame has been written since the last call of `ping`.
 
         # Reconnecting
         self._connect_now = asyncio.Event()
-        # A connection has broken, so a refusal means that the peer has exited.
+
+        # Whether a connection has broken, so that a refusal means that the peer has exited.
         self._may_have_exited = False
-        self._logged_failure = ""  # Why the latest attempt failed, which is not logged again.
+
+        # The reason for the latest failure to connect, which is not logged again.
+        self._logged_failure = ""
+
         self.task = self._loop.create_task(self._keep_connected())
 
     async def _keep_connected(self) -> None:

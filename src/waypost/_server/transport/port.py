@@ -26,12 +26,12 @@ from waypost._server.transport.tls_listener import (
     listen_on_loopback,
 )
 
-# The buffer of a connection that has no handler yet. A well-behaved client sends only its
-# handshake, and then waits for a response.
+# The most data to buffer for a connection that has no handler yet. A well-behaved client sends only
+# its handshake, and then waits for a response.
 WAITING_BYTES_MAX: Final = HANDSHAKE_BYTES_MAX
 
-# The unsent data that the kernel buffers per connection. The limit is low, so that the node quickly
-# notices a client that reads too slowly.
+# The maximum amount of unsent data that the kernel buffers per connection. The limit is low so that
+# the node quickly notices a client that reads too slowly.
 _UNSENT_BYTES_MAX: Final = 128 << 10
 
 # A Python that was built with old system headers, such as conda-forge's, lacks this constant.
@@ -43,8 +43,13 @@ class NativePort:
 
     def __init__(self, host: str, port: int, keys: NodeKeys | None = None) -> None:
         self.keys = keys or NodeKeys("", "")
-        self.handshakes = HandshakeQueue()  # Shared with the node's other ports.
-        self.is_fixed = port != 0  # No other node can expect a port that is chosen at random.
+
+        # The TLS handshake queue, which is shared with the node's other ports.
+        self.handshakes = HandshakeQueue()
+
+        # False if the port number is chosen at random, so that no other node can expect it.
+        self.is_fixed = port != 0
+
         self._host = host
         self._port = port
         self._listeners: list[TlsListener] = []

@@ -5,7 +5,9 @@ import contextlib
 from typing import Final
 
 Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
-_CHUNK_BYTES: Final = 64 << 10  # Matches asyncio's default stream limit.
+
+# The size of one read, which matches asyncio's default stream limit.
+_CHUNK_BYTES: Final = 64 << 10
 
 
 class QuietStreamProtocol(asyncio.StreamReaderProtocol):

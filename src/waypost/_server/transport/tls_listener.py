@@ -34,15 +34,16 @@ log = logging.getLogger("waypost.server")
 # How often to look for a client's first bytes on Windows, which has no `SO_RCVLOWAT`.
 _PEEK_EVERY_S: Final = 0.02
 
-# The handshakes to start before pausing to serve existing clients. A pause lasts at least two event
-# loop iterations, which can take longer than a handshake on a busy node. Pausing after every
-# handshake would therefore be too slow.
+# The number of TLS handshakes to start before pausing to serve existing clients. A pause lasts at
+# least two event loop iterations, which can take longer than a handshake on a busy node. Pausing
+# after every handshake would therefore be too slow.
 _HANDSHAKES_AT_ONCE: Final = 4
 
-# Gives a batch of handshakes time to run before their CPU time is measured.
+# The wait before a batch of handshakes has its CPU time measured, which gives them time to run.
 _MEASURE_AFTER_S: Final = 0.001
 
-_CPU_SHARE: Final = 1 / 3  # Handshakes may use this share. The rest is for connected clients.
+# The share of the time that handshakes may use. The rest is for the clients that are connected.
+_CPU_SHARE: Final = 1 / 3
 
 # A large backlog absorbs bursts of reconnecting clients. This is the default maximum on Linux.
 BACKLOG: Final = 4096
@@ -56,10 +57,11 @@ BEGIN_S: Final = 5.0
 # busy with the clients of a failed node.
 QUEUED_S: Final = 30.0
 
-# Per event loop iteration, so that a flood of new connections cannot block the loop.
+# The most connections to accept per event loop iteration, so that a flood cannot block the loop.
 _ACCEPTS_AT_ONCE: Final = 16
 
-# The socket remains readable after a failed `accept`, so retrying at once would be a busy loop.
+# The delay before retrying a failed `accept`. The socket remains readable, so retrying at once
+# would be a busy loop.
 _ACCEPT_AGAIN_S: Final = 0.1
 
 # How long Linux holds back a connection that has sent nothing. This is the shortest value. The node
@@ -67,7 +69,7 @@ _ACCEPT_AGAIN_S: Final = 0.1
 _DEFER_S: Final = 1
 
 _TLS: Final = b"\x16"  # The first byte of a TLS handshake record (RFC 8446, section 5.1).
-_RECORD_HEAD_BYTES: Final = 5  # RFC 8446, section 5.1.
+_RECORD_HEAD_BYTES: Final = 5  # The size of a TLS record header (RFC 8446, section 5.1).
 
 # The type of client, as declared in the ClientHello. It is not verified, so it only selects a queue
 # for the handshake.
@@ -148,7 +150,10 @@ class HandshakeQueue:
     def __init__(self) -> None:
         # The waiters of each lane, oldest first. The first lane is next.
         self._lanes: dict[Hashable, deque[_Waiter]] = {}
-        self._room = _HANDSHAKES_AT_ONCE  # The handshakes that may start before the next pause.
+
+        # The number of handshakes that may still start before the next pause.
+        self._room = _HANDSHAKES_AT_ONCE
+
         self._began_s = time.monotonic()
         self.spent_s = 0.0  # The handshakes' CPU time since `_began_s`, when the last pause ended.
 
@@ -162,7 +167,7 @@ class HandshakeQueue:
                 finally:
                     queue.spent_s += time.thread_time() - began_s
 
-        # Adds the CPU time of its handshakes to `spent_s`.
+        # An `SSLObject` subclass that adds the CPU time of its handshakes to `spent_s`.
         self.timed_tls: type[ssl.SSLObject] = TimedTls
 
     def admit(self) -> bool:

@@ -34,9 +34,13 @@ _CODE_BY_RESET: Final = {
 
 _UNITS_S: Final = {b"H": 3_600, b"M": 60, b"S": 1, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 _TIMEOUT_DIGITS: Final = 8
-# What grpc-message may contain without percent-encoding.
+
+# The bytes that `grpc-message` may contain without percent-encoding.
 _PRINTABLE: Final = bytes(range(0x20, 0x7F)).replace(b"%", b"")
-PREFIX_BYTES: Final = 5  # A frame begins with one byte of flags and four bytes of length.
+
+# The size of a frame's prefix, which has one byte of flags and four bytes of length.
+PREFIX_BYTES: Final = 5
+
 TRAILERS_FLAG: Final = 0x80  # Marks the frame that ends a response of gRPC-Web.
 _COMPRESSED_FLAG: Final = 0x01
 # A piece of base64 up to the end of its padding, which can be decoded on its own.
@@ -46,7 +50,7 @@ _BASE64_RUN: Final = re.compile(rb"[^=]+=*")
 class Status(NamedTuple):
     """The end of a call."""
 
-    code: str  # A name, such as "NOT_FOUND".
+    code: str  # The name of the code, such as "NOT_FOUND".
     message: str = ""
     trailers: Mapping[bytes, bytes] = {}
 
@@ -129,13 +133,19 @@ class LastFrame:
 
     def __init__(self, response: Head, flag: int) -> None:
         self.content = b""  # The frame without its prefix. Stays empty if the body is unreadable.
-        self._flag = flag  # Marks the last frame.
+        self._flag = flag  # The flag that marks the last frame.
         self._is_base64 = response.by_name[b"content-type"].startswith(b"application/grpc-web-text")
         # True once the last frame has been read, or if the body cannot be read.
         self._is_done = response.by_name.get(b"content-encoding", b"identity") != b"identity"
-        self._partial_base64 = b""  # An incomplete group of characters at the end of the data.
-        self._partial_frame: bytes = b""  # An incomplete prefix, or the incomplete last frame.
-        self._bytes_to_skip = 0  # The rest of an ordinary frame, which has yet to arrive.
+
+        # The incomplete group of base64 characters at the end of the data so far.
+        self._partial_base64 = b""
+
+        # The bytes so far of an incomplete prefix, or of the incomplete last frame.
+        self._partial_frame: bytes = b""
+
+        # The number of bytes of an ordinary frame that have yet to arrive and be skipped.
+        self._bytes_to_skip = 0
 
     def read(self, data: bytes) -> None:
         """Scan the next part of the body, and set ``content`` once the last frame is complete."""

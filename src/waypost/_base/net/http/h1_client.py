@@ -165,9 +165,12 @@ class _Stream:
         self.method = b""
         self._framing: Framing = "length"
         self.response: Http1Response | None = None  # The head of the final response.
-        self.body_sent_s = 0.0  # The time of the body's latest part, or 0 if it is empty so far.
-        self.is_sent = False  # The last part of the request has been written.
-        self.is_received = False  # The last part of the response has arrived.
+
+        # The time of the latest part of the body, or 0 if the body is empty so far.
+        self.body_sent_s = 0.0
+
+        self.is_sent = False  # Whether the last part of the request has been written.
+        self.is_received = False  # Whether the last part of the response has arrived.
         self.is_half_closed = False
 
     @property

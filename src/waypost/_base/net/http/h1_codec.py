@@ -10,7 +10,9 @@ from typing import Final, Literal
 from waypost._base.net.http.stream import Head, Part, Request, Response
 
 _CHUNKED: Final = b"Transfer-Encoding: chunked"
-join_header: Final = b": ".join  # Makes a header line faster than a Python function would.
+
+# Turns a name and a value into a header line. It is faster than a Python function.
+join_header: Final = b": ".join
 
 # How the end of a body is marked (RFC 9112, section 6.3).
 Framing = Literal["none", "length", "chunks", "close"]

@@ -53,18 +53,31 @@ class PartCollector[H: Head]:
 
     def __init__(self, fields_max: float = FIELDS_MAX) -> None:
         self._fields_max = fields_max
-        self.headers: list[Header] = []  # The end-to-end ones, in their original order and case.
-        self.by_name: dict[bytes, bytes] = {}  # Their values, by lowercase name.
-        self.per_hop: dict[bytes, bytes] = {}  # The same for the headers in `_PER_HOP`.
-        self.is_in_body = False  # A message has begun and not ended. Otherwise, data is discarded.
-        self._head: H | None = None  # Of the current message, until it is put into a part.
+
+        # The end-to-end headers so far, in their original order and case.
+        self.headers: list[Header] = []
+
+        self.by_name: dict[bytes, bytes] = {}  # The values of `headers`, by lowercase name.
+
+        # The values of the headers in `_PER_HOP`, by lowercase name.
+        self.per_hop: dict[bytes, bytes] = {}
+
+        # Whether a message has begun and not ended. Otherwise, data is discarded.
+        self.is_in_body = False
+
+        self._head: H | None = None  # The head of the current message, until it is put into a part.
         # The data since the latest part. The list is never replaced, because of `on_body`.
         self._chunks: list[bytes] = []
         # llhttp calls this for each chunk, so a method in Python would slow down small chunks.
         self.on_body = self._chunks.append
         self._parts: list[Part[H]] = []
-        self._bytes_since_part = 0  # The size of the reads since the latest that produced a part.
-        self.field_count = 0  # The headers or trailers so far, including the hop-by-hop ones.
+
+        # The total size of the reads since the latest one that produced a part.
+        self._bytes_since_part = 0
+
+        # The number of headers or trailers so far, including the hop-by-hop ones.
+        self.field_count = 0
+
         # The further values of repeated names, until `join_repeats`.
         self.repeats: dict[bytes, list[bytes]] = {}
 
@@ -190,10 +203,17 @@ class RequestReader(BaseRequestParser):
         # The message for the client once the input has been invalid, or "". The parts before the
         # invalid input are still returned, and all later input is ignored.
         self.error = ""
-        self.rejected_method = b""  # That of the request whose head has the error, if it is known.
-        self._raw_target = b""  # The request's real target if llhttp was given "/" instead.
-        self._has_pending_offer = False  # A supported upgrade offer waits for its response.
-        self.unparsed = b""  # The input that has arrived after that offer.
+
+        # The method of the request whose head has the error, if it is known.
+        self.rejected_method = b""
+
+        # The real target of the current request if llhttp was given "/" instead, or b"".
+        self._raw_target = b""
+
+        self._has_pending_offer = False  # Whether a supported upgrade offer waits for its response.
+
+        # The input that has arrived after an upgrade offer that waits for its response.
+        self.unparsed = b""
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
         if self._has_pending_offer:
@@ -371,10 +391,17 @@ class ResponseReader:
             lenient_chunked_length=is_lenient,
             lenient_optional_cr_before_lf=is_lenient,
         )
-        self.error = ""  # Why the input after the parts so far is invalid. The rest is ignored.
+
+        # The reason why the input after the parts so far is invalid. The reader then ignores
+        # further input.
+        self.error = ""
+
         self._reason = b""
         self._is_lenient = is_lenient
-        self._has_switched = False  # After the status 101, the input is no longer HTTP.
+
+        # Whether the status 101 has arrived, after which the input is no longer HTTP.
+        self._has_switched = False
+
         # The method of each request without a response, and whether it offers an upgrade.
         self._unanswered = deque[tuple[bytes, bool]]()
 

@@ -39,7 +39,8 @@ _HALF_CLOSE_S: Final = 0.1
 # Linux keeps a connection that its program has closed for the same time.
 _HALF_CLOSED_S_MAX: Final = 60.0
 
-HEAD_S_MAX: Final = 60  # The time for sending a request's head, as by default in nginx and Node.
+# How long a client may take to send the head of a request, as by default in nginx and Node.
+HEAD_S_MAX: Final = 60
 
 # How long unwanted input is discarded before the connection closes, as by default in nginx. Closing
 # at once would reset the connection, and the client could lose the response.
@@ -66,14 +67,21 @@ class Http1Server(BatchedConnection):
     def __init__(self, open_connections: Connections) -> None:
         super().__init__(open_connections)
         self.stream: _Stream | None = None
-        self.is_finished = False  # The connection carries no more HTTP messages.
-        # It keeps the `error` of invalid input, and the `unparsed` input after an upgrade.
+        self.is_finished = False  # Whether the connection carries no more HTTP messages.
+
+        # The parser, which keeps the `error` of invalid input and the `unparsed` input after an
+        # upgrade.
         self._reader = RequestReader()
+
         self._parts = deque[Part[Http1Request]]()  # Input that waits for the current stream's end.
         self._linger_timer: asyncio.TimerHandle | None = None
         self._half_close_timer: asyncio.TimerHandle | None = None
-        self._quiet_since_s = 0.0  # The latest input, or the latest pause or resumption of reading.
-        self._incomplete_head_s = 0  # How long the head of the next request has been incomplete.
+
+        # The time since which no input has arrived, and reading has not been paused or resumed.
+        self._quiet_since_s = 0.0
+
+        # The seconds for which the head of the next request has been incomplete.
+        self._incomplete_head_s = 0
 
     @abstractmethod
     def accept(self, stream: ServerStream) -> None:
@@ -305,11 +313,18 @@ class _Stream:
     def __init__(self, connection: Http1Server, request: Http1Request) -> None:
         self._connection = connection
         self.request = request
-        self.allows_next_request = request.keeps_alive  # Some responses overrule the client's wish.
-        self.framing: Framing | None = None  # Of the response, or None until that starts.
-        self.is_request_received = False  # The last part of the request has been delivered.
-        self.is_response_sent = False  # The last part of the response has been written.
-        self.wants_input = True  # False while the receiver has paused the body with `set_reading`.
+
+        # Whether the connection stays open. The client's wish is overruled by some responses.
+        self.allows_next_request = request.keeps_alive
+
+        # The framing of the response, or None until the response starts.
+        self.framing: Framing | None = None
+
+        self.is_request_received = False  # Whether the last part of the request has been delivered.
+        self.is_response_sent = False  # Whether the last part of the response has been written.
+
+        # False while the receiver has paused the request's body with `set_reading`.
+        self.wants_input = True
 
     @property
     def is_full(self) -> bool:

@@ -39,10 +39,15 @@ from waypost._base.os.tasks import start_task
 
 # The silence before a probe, if the server has begun to respond to all requests.
 PROBE_AFTER_S: Final = 5
-LATE_PROBE_AFTER_S: Final = 25  # In all other cases. See `_test_silent_server`.
+
+# The silence before a probe in all other cases. See `_test_silent_server`.
+LATE_PROBE_AFTER_S: Final = 25
+
 # How long before a probe the trial connection starts, and how long it may take.
 _TRIAL_S: Final = 5
-PROBE_TIMEOUT_S: Final = 20  # For the acknowledgment, as in gRPC's keepalive by default.
+
+# How long a server may take to acknowledge a probe, as for gRPC's keepalive by default.
+PROBE_TIMEOUT_S: Final = 20
 
 
 class Http2Client(Http2Connection):
@@ -62,16 +67,28 @@ class Http2Client(Http2Connection):
         super().__init__(open_connections, ngh2.Role.CLIENT)
         self._scheme = scheme
         self._unused_s = unused_s
-        # Completes when the server's settings have arrived, or fails with the OSError EPROTO.
+
+        # A future that completes when the server's settings have arrived. It fails with an
+        # `OSError` with the number EPROTO if the connection ends before that.
         self.ready: asyncio.Future[None] = self.loop.create_future()
-        self.streams_max = STREAMS_MAX  # At a time.
-        self._silent_s = 0  # Since the server last sent data or accepted a trial connection.
-        self._probe_age_s = 0  # Of the unacknowledged probe, counted from 1, or 0 if there is none.
-        self._signal_count = 0  # The window updates that `_signal_waiting_request` has sent.
+
+        # The number of streams that the connection can carry at a time.
+        self.streams_max = STREAMS_MAX
+
+        # The seconds since the server last sent data or accepted a trial connection.
+        self._silent_s = 0
+
+        # The age of the unacknowledged probe, counted from 1, or 0 if there is no such probe.
+        self._probe_age_s = 0
+
+        # The number of window updates that `_signal_waiting_request` has sent.
+        self._signal_count = 0
+
         self._connect_again = connect_again
         self._has_request_since_probe = False
         self._trial: asyncio.Task[None] | None = None
-        # As of the latest call of `close_if_unused`.
+
+        # The oldest stream that had no response at the latest call of `close_if_unused`.
         self._oldest_unanswered: Http2Stream | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

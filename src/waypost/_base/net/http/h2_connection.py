@@ -35,10 +35,13 @@ from waypost._base.net.http.stream import (
 )
 from waypost._base.net.tunnel import TunnelEnd
 
-WINDOW_BYTES: Final = 256 << 10  # Per stream. It allows over 100 MB/s with a round trip of 1 ms.
+# The window of a stream. It allows over 100 MB/s with a round trip of one millisecond.
+WINDOW_BYTES: Final = 256 << 10
 
-STREAMS_MAX: Final = 4_096  # Per connection. Their windows fill half of the largest window.
-# The largest window, so that stalled streams cannot use it up.
+# The limit on a connection's streams. Their windows together fill half of the largest window.
+STREAMS_MAX: Final = 4_096
+
+# The window of a connection. It is the largest possible, so that stalled streams cannot use it up.
 _CONNECTION_WINDOW_BYTES: Final = 2**31 - 1
 
 # How much input is parsed before the limits are checked again. The step is small, because one
@@ -57,17 +60,18 @@ _CONFIGURATION: Final = ngh2.Configuration(
     max_continuations=HEAD_BYTES_MAX // (16 * 1024),  # A frame holds 16 KiB.
 )
 
-# For the headers of all open streams of a connection. Compression makes large headers cheap for a
-# peer to send, so it could otherwise exhaust the memory. The budget gives each stream the 8 KiB
-# that gRPC allows by default.
+# The total size that the headers of a connection's open streams may have. Compression makes large
+# headers cheap for a peer to send, so it could otherwise exhaust the memory. The budget gives each
+# stream the 8 KiB that gRPC allows by default.
 _HEADER_BUDGET_BYTES: Final = 8_192 * STREAMS_MAX
 
-# So many streams fit the budget even if each has the largest possible head. Measuring headers takes
-# time, so they are charged to the budget only while more streams are open.
+# The number of streams that fit the header budget even if each has the largest possible head.
+# Measuring headers takes time, so they are charged to the budget only while more streams are open.
 STREAMS_WITHIN_BUDGET: Final = _HEADER_BUDGET_BYTES // HEAD_BYTES_MAX
 
-# How the acknowledgment of a ping starts: the length 8, the type PING and the flag ACK.
+# The start of the frame that acknowledges a ping: the length 8, the type PING and the flag ACK.
 _PING_ACK: Final = b"\x00\x00\x08\x06\x01"
+
 _PING_BYTES: Final = 17
 
 # How long the acknowledgment of a ping waits for other output. gRPC pings after each message to
@@ -91,15 +95,22 @@ class Http2Stream:
     """
 
     receiver: Receiver[Any]
-    window_size = WINDOW_BYTES  # A client may enlarge it.
-    reset_code = ErrorCode.INTERNAL_ERROR  # What a server's `abort` sends.
+    window_size = WINDOW_BYTES  # The size of the window, which a client may enlarge.
+
+    # The code with which a server's `abort` resets the stream.
+    reset_code = ErrorCode.INTERNAL_ERROR
 
     def __init__(self, connection: Http2Connection, stream_id: int) -> None:
         self._connection = connection
-        self.id = stream_id  # 0 until a client has sent its head.
-        self.is_open = True  # The stream has its receiver until `detach`.
-        self.has_response = False  # The head of the final response has been sent or received.
-        self.error: StreamError | None = None  # Delivered after the remaining input.
+        self.id = stream_id  # The stream's id, or 0 until a client has sent its head.
+        self.is_open = True  # Whether the stream still has its receiver. `detach` ends that.
+
+        # Whether the head of the final response has been sent or received.
+        self.has_response = False
+
+        # The reason why the stream has failed. It is delivered after the remaining input.
+        self.error: StreamError | None = None
+
         self.charged_bytes = 0  # The stream's part of its connection's `charged_bytes`.
 
         # The input that waits for ``deliver``
@@ -108,15 +119,20 @@ class Http2Stream:
         self.trailers: Sequence[Header] = ()
 
         # The progress of the input
-        self.has_end_arrived = False  # The peer's message is complete.
-        self._is_end_delivered = False  # The receiver has also been given that end.
-        self._is_reading = True  # The receiver wants more data.
-        self._unacknowledged_bytes = 0  # Delivered, but not yet returned to the peer's window.
+        self.has_end_arrived = False  # Whether the end of the peer's message has arrived.
+
+        # Whether the receiver has been given the end of the peer's message.
+        self._is_end_delivered = False
+
+        self._is_reading = True  # Whether the receiver wants more data.
+
+        # The delivered bytes that have not yet been returned to the peer's window.
+        self._unacknowledged_bytes = 0
 
         # The output
         self.may_send_body = True  # False for the response to a HEAD request.
         self.is_full = False
-        self.is_sent = False  # This side has sent the last part of its message.
+        self.is_sent = False  # Whether this side has sent the last part of its message.
 
     def deliver(self) -> None:
         """Pass on the input, and then the error. Resume a sender that has had to wait."""
@@ -289,13 +305,17 @@ class Http2Connection(BatchedConnection):
         self.full_streams: dict[Http2Stream, None] = {}
         self.recheck_after_write: dict[Http2Stream, None] = {}
         self.error: StreamError | None = None
-        self.will_write = False  # A call of `write` is scheduled.
+        self.will_write = False  # Whether a call of `write` is scheduled.
         self.charged_bytes = 0  # The part of the header budget that the open streams use.
         preface_bytes = len(HTTP2_PREFACE) if role is ngh2.Role.SERVER else 0
         self.filter = HeaderFilter(preface_bytes)
-        # Some peers end the connection if a stream's head exceeds their limit.
+
+        # The peer's limit on a head. Some peers end the connection if a stream exceeds it.
         self.peer_head_limit = HEAD_BYTES_MAX
-        self._held_ack = b""  # The acknowledgment of a ping, which waits for other output.
+
+        # A frame that acknowledges a ping, and waits to be sent together with other output.
+        self._held_ack = b""
+
         self._ack_timer: asyncio.TimerHandle | None = None
 
     @abstractmethod

@@ -24,9 +24,13 @@ from typing import Final, NamedTuple
 from waypost._base.net.http.stream import FIELDS_MAX, HEAD_BYTES_MAX, Header
 
 STRING_BYTES_MAX: Final = 64 << 10  # The longest name or value that nghttp2 can decode.
-# A valid name and a valid value, which has the size of the dynamic table.
+
+# The replacement for a string that is too long. It is valid as a name and as a value, and has the
+# size of the dynamic table.
 TOO_LONG: Final = b"waypost-too-long" * 256
-_TOO_LONG_LENGTH: Final = b"\x7f\x81\x1f"  # 4,096 as the length of a string without Huffman coding.
+
+# The number 4,096 as the length of a string without Huffman coding.
+_TOO_LONG_LENGTH: Final = b"\x7f\x81\x1f"
 
 # The first bits of an entry in a header block (RFC 7541, section 6)
 _INDEXED_FIELD = 0x80
@@ -43,7 +47,7 @@ _FLAGS_AT: Final = 4
 _STREAM_ID_AT: Final = 5
 _FRAME_BYTES_MAX: Final = 16 << 10
 _PRIORITY_BYTES: Final = 5
-_SKIP_ALL: Final = sys.maxsize  # Skipping so many bytes lets all further input pass unread.
+_SKIP_ALL: Final = sys.maxsize  # A number of bytes to skip that lets all further input pass unread.
 
 # Frame types
 _HEADERS = 1
@@ -57,7 +61,8 @@ _PRIORITY = 0x20
 
 _MESSAGE = b"grpc-message"
 _DETAILS = b"grpc-status-details-bin"
-# A shortened error text fits the 8 KiB that gRPC allows by default.
+
+# The length of a shortened error text, which fits the 8 KiB that gRPC allows by default.
 _MESSAGE_BYTES_MAX: Final = 2_048
 
 _SHORTENED_NOTE: Final = b" (Waypost's proxy has shortened this text, because it was too long.)"
@@ -159,9 +164,12 @@ class HeaderFilter:
     """
 
     def __init__(self, preface_bytes: int) -> None:
-        self.has_replaced = False  # Whether any header of the connection has been too long.
-        # The rest of the preface or of a frame, which passes unread.
+        # Whether any header of the connection has had a string that is too long.
+        self.has_replaced = False
+
+        # The number of coming bytes that pass unread: the rest of the preface or of a frame.
         self._bytes_to_skip = preface_bytes
+
         self._held: _HeldInput | None = None
 
     def read(self, data: bytes) -> bytes:
@@ -200,10 +208,13 @@ class HeaderFilter:
 class _Release(NamedTuple):
     """The held input, once it no longer needs to be held."""
 
-    output: bytes  # Ready for nghttp2.
-    rest: bytes  # What follows the output. The filter must still scan it.
-    bytes_to_skip: int = 0  # From the start of `rest` to the next frame header.
-    has_replaced: bool = False  # A string in `output` was too long.
+    output: bytes  # The bytes that are ready for nghttp2.
+    rest: bytes  # The bytes after `output`, which the filter must still scan.
+
+    # The number of bytes, from the start of `rest`, that precede the next frame header.
+    bytes_to_skip: int = 0
+
+    has_replaced: bool = False  # Whether a string in `output` was too long.
 
 
 class _HeldInput:
@@ -211,7 +222,9 @@ class _HeldInput:
 
     def __init__(self) -> None:
         self._buffer = bytearray()
-        self._next_frame_at = 0  # In the buffer, after the complete frames that have been checked.
+
+        # The position in the buffer after the complete frames that have been checked.
+        self._next_frame_at = 0
 
     def add(self, data: bytes) -> _Release | None:
         """Add input. Return None if more is needed, and otherwise release everything."""

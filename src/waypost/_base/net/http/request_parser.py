@@ -38,7 +38,9 @@ class BaseRequestParser(ABC):
         self._url = b""
         self.unknown_method = b""  # The request's original method, if llhttp does not support it.
         self.is_in_request = False
-        self._parsed_count = 0  # The requests that llhttp has finished, which a subclass counts.
+
+        # The number of requests that llhttp has finished, which a subclass counts.
+        self._parsed_count = 0
 
     def feed(self, data: bytes) -> bytes | None:
         """Parse input. Return the input to feed instead if llhttp needs it in another form.

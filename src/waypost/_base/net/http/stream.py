@@ -13,9 +13,12 @@ import msgspec
 
 from waypost._base.net.tunnel import TunnelEnd
 
-# Also for trailers. Go's server has this limit, and most have less.
+# The limit on a head or on trailers. Go's server has this limit, and most have less.
 HEAD_BYTES_MAX: Final = 1 << 20
-FIELDS_MAX: Final = 1_024  # Headers or trailers. Most servers allow about 100.
+
+# The limit on the number of headers or trailers. Most servers allow about 100.
+FIELDS_MAX: Final = 1_024
+
 # The first bytes from a client that speaks HTTP/2 (RFC 9113, section 3.4).
 HTTP2_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 # The header of the frame with which an HTTP/2 server begins (RFC 9113, sections 3.4 and 4.1).
@@ -49,7 +52,10 @@ class Head(msgspec.Struct, gc=False):
 class Request(Head, gc=False):
     method: bytes
     target: bytes
-    authority: bytes | None  # The Host, or None if there is none and the HTTP version allows that.
+
+    # The `Host`, or None if the request has none and its version of HTTP allows that.
+    authority: bytes | None
+
     has_body: bool = False
     accepts_trailers: bool = False
     upgrade: bytes = b""  # The protocols to which the client offers to switch.
@@ -58,7 +64,7 @@ class Request(Head, gc=False):
 class Response(Head, gc=False):
     status: int
     reason: bytes = b""
-    ends_upload: bool = False  # The server may not read the rest of an incomplete request.
+    ends_upload: bool = False  # Whether the server may not read the rest of an incomplete request.
     upgrade: bytes = b""  # The protocol to which the status 101 switches.
 
     @property
@@ -77,7 +83,7 @@ _H_co = TypeVar("_H_co", bound=Head, covariant=True)
 class Part(msgspec.Struct, Generic[_H_co], frozen=True):  # noqa: UP046
     """The next part of a message. An interim response is a part that has only a head."""
 
-    head: _H_co | None = None  # Only in a message's first part.
+    head: _H_co | None = None  # The message's head, if this is its first part.
     data: bytes = b""
     is_last: bool = False
     trailers: Sequence[Header] = ()
@@ -136,7 +142,7 @@ class Stream[Out: Head, In: Head](Protocol):
     stream may be taken over. The other methods do nothing after the end.
     """
 
-    receiver: Receiver[In]  # The code that gets a new stream sets this first.
+    receiver: Receiver[In]  # The code that gets a new stream sets this attribute first.
 
     @property
     def is_full(self) -> bool:

@@ -20,7 +20,10 @@ from waypost.errors import Invalid, redacted, shortened
 
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
-ADDRESSES_MAX: Final = 64  # A client may have to try them all, so more would make connecting slow.
+
+# The most addresses in a list. A client may have to try them all, so more would slow connecting.
+ADDRESSES_MAX: Final = 64
+
 _SCHEME: Final = "waypost"
 _REMEDY: Final = "Use 'host:port', or 'waypost://host:port,host:port' for several nodes."
 

@@ -46,8 +46,9 @@ REGISTRY_OF_NODE: Final = "2.25.319923966416164619129701922861794796112"
 # The group order of the P-256 curve (FIPS 186-5).
 _ORDER: Final = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 
-# The bytes from which a private key is derived. They are 16 more than the curve's group order has,
-# so reducing the number modulo the order introduces negligible bias (FIPS 186-5, A.2.1).
+# The number of random bytes used to derive a private key. This is 16 bytes longer than the curve's
+# group order, so reducing the number modulo the order introduces negligible bias (FIPS 186-5,
+# A.2.1).
 _RANDOM_BYTES: Final = 48
 
 # The default start of a certificate's validity period. A machine without a clock battery may boot
@@ -56,9 +57,12 @@ _BEGINS: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 # The end of validity for a certificate that never expires (RFC 5280, section 4.1.2.5).
 _ENDS: Final = datetime.datetime(9999, 12, 31, 23, 59, 59, tzinfo=datetime.UTC)
-_SERIAL_BYTES: Final = 16  # RFC 5280 allows at most 20.
 
-# Strict verifiers, such as Python's `ssl` module, reject a CA certificate without this extension.
+# The length of a certificate serial number in bytes. RFC 5280 allows at most 20.
+_SERIAL_BYTES: Final = 16
+
+# The key usage extension for CA certificates. Strict verifiers, such as Python's `ssl` module,
+# reject CA certificates that lack this extension.
 _SIGNS_CERTIFICATES: Final = x509.KeyUsage(
     digital_signature=False,
     content_commitment=False,
@@ -278,6 +282,7 @@ def fingerprint(key: SigningKey) -> str:
 
 
 def key_hash(key: ec.EllipticCurvePublicKey) -> bytes:
+    """Return the SHA-256 hash of a public key."""
     return hashlib.sha256(_encoded(key)).digest()
 
 

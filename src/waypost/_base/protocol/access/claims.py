@@ -32,7 +32,7 @@ _AMBIGUOUS: Final = re.compile(
     r"|\{name\}[\w.-]*\*",  # A wildcard that could take the end of the name.
     re.ASCII,
 )
-_COMPILED_MAX: Final = 512  # The cached globs: `RULES_MAX` times `CLAIMS_MAX`.
+_COMPILED_MAX: Final = 512  # The number of cached globs, which is `RULES_MAX` times `CLAIMS_MAX`.
 
 # The text of each claim, or the texts of its items if it is a list, by name or JSON pointer.
 Claims = dict[str, str | tuple[str, ...]]

@@ -102,9 +102,16 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     addresses: tuple[Address, ...]
     token: str = ""
     fingerprint: str = ""
-    namespace: str = ""  # The default for the names of services, or "" if the string sets none.
-    jwt_file: Path | None = None  # Holds the JWT that the client exchanges for a token.
-    file: Path | None = None  # Where the string was loaded from, or None if it was passed directly.
+
+    # The default namespace for the names of services, or "" if the string sets none.
+    namespace: str = ""
+
+    # The file with the JWT that the client exchanges for a token, or None.
+    jwt_file: Path | None = None
+
+    # The file from which the connection string was loaded, or None if it was passed directly.
+    file: Path | None = None
+
     # The end of an error message if the string is the value of `$WAYPOST`, or else "".
     advice: str = ""
 

@@ -19,9 +19,15 @@ OPERATOR_TOKEN: Final = re.compile(r"[0-9a-f]{72}")
 # How far in advance to warn that a token expires. A week leaves enough time to rotate it.
 WARN_OF_END_MS: Final = 7 * 86_400_000
 ANYONE: Final = "anyone"  # The identity of clients that send no token.
-LOCAL: Final = "local"  # If it is defined, it replaces `anyone` on the node's own machine.
+
+# The identity of clients that send no token and run on the same machine as the node. If this
+# identity is defined, such clients use it instead of the `anyone` identity.
+LOCAL: Final = "local"
+
 DNS: Final = "dns"  # The identity of DNS clients, which cannot send a token.
-# The registry selects one of these built-in identities by the client's protocol and address.
+
+# The built-in identities for clients without a token. The registry selects one of these identities
+# based on the client's protocol and address.
 WITHOUT_TOKEN: Final = (ANYONE, LOCAL, DNS)
 
 AuthMode = Literal["open", "mixed", "enforced"]
@@ -29,27 +35,31 @@ AuthMode = Literal["open", "mixed", "enforced"]
 
 In mixed mode, nodes must authenticate each other, but authentication is optional for clients.
 """
-JWT_CHARS_MAX: Final = 4_000  # A JWT must fit a first frame. Kubernetes needs about 1,000.
+
+# The maximum length of a JWT, which must fit a first frame. Kubernetes needs about 1,000.
+JWT_CHARS_MAX: Final = 4_000
 
 # How long the connections of workloads outlive their tokens after a quorum has returned. No token
 # can be renewed without a quorum. Clients keep trying, at intervals of half this time or less. A
 # shorter time would make thousands of clients load a cluster that is already in trouble.
 RENEWAL_GRACE_MS: Final = 20_000
 
-# The random bytes in a generated secret. The registry stores secrets as 32-byte SHA-256 hashes, so
-# more would add no security.
+# The number of random bytes in a generated secret. The registry stores secrets as 32-byte SHA-256
+# hashes, so a longer secret would add no security.
 SECRET_BYTES: Final = 32
 
-# For a secret that the user supplies. Thirty digits hold 120 bits, and allow a random UUID.
+# The minimum number of hexadecimal digits in a user-supplied secret. Thirty digits hold 120 bits.
+# The minimum is low enough that a random UUID can be used as a secret.
 HEX_DIGITS_MIN: Final = 30
 
-# Rules out a supplied secret such as "abab...". Only about one in five million random secrets of 30
-# digits has fewer distinct digits.
+# The minimum number of distinct digits in a user-supplied secret. The minimum rules out repetitive
+# secrets such as "abab...". Only about one in five million random 30-digit secrets has fewer
+# distinct digits.
 _DIFFERENT_DIGITS_MIN: Final = 8
 
 _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz"
-_RANDOM_CHARS: Final = 43  # The base-62 digits for 256 bits.
-_CHECKSUM_CHARS: Final = 6  # The base-62 digits for a CRC-32.
+_RANDOM_CHARS: Final = 43  # The number of base-62 digits needed for 256 bits.
+_CHECKSUM_CHARS: Final = 6  # The number of base-62 digits needed for a CRC-32.
 _HEX: Final = re.compile(r"[0-9a-f]+")
 # Hexadecimal digits that are neither part of a longer path nor a fingerprint after "#".
 _BARE_HEX: Final = r"(?<![\w/\\.#-])[0-9A-Fa-f-]+(?![\w/\\-]|\.\w)"

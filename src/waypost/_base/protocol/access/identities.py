@@ -45,15 +45,18 @@ from waypost.model import (
 )
 from waypost.model._limits import PATTERN_CHARS_MAX, PATTERNS_MAX
 
-# Changing one identity scans all of them, so the limit keeps such changes fast. One trust rule can
-# have 7,500, which is enough for the agents of 5,000 machines and their turnover.
+# The maximum number of identities. Changing one identity requires a scan of all identities, so the
+# limit keeps such changes fast. One trust rule can have 7,500, which is enough for the agents of
+# 5,000 machines and their turnover.
 IDENTITIES_MAX: Final = 16_000
 
-# The tokens per identity, apart from those that have a holder. A rotation needs several, because
-# the old tokens stay valid for a while.
+# The maximum number of tokens per identity, apart from those that have a holder. An identity needs
+# several tokens during a rotation, because the old tokens stay valid for a while.
 CREDENTIALS_MAX: Final = 4
 
-HOLDERS_MAX: Final = 100  # Per identity. It exceeds the machines that one deploy visits.
+# The maximum number of holders per identity, which exceeds the machines that one deploy visits.
+HOLDERS_MAX: Final = 100
+
 # The identity of clients that have the cluster secret or connect through a node's Unix socket.
 OPERATOR: Final = "operator"
 ANY_NAMESPACE: Final = "*/"  # The prefix of a pattern that applies to every namespace.
@@ -74,13 +77,24 @@ class Grants(msgspec.Struct, frozen=True, array_like=True, gc=False):
     operate: tuple[str, ...] = ()
     keys: tuple[str, ...] = ()  # The keys that the identity may read, write and lock.
     keys_read: tuple[str, ...] = ()  # The keys that the identity may read.
-    admin: bool = False  # It has all permissions, including the right to manage identities.
+
+    # Whether the identity has all permissions, including the right to manage identities.
+    admin: bool = False
+
     agent: tuple[str, ...] = ()  # The machines for which the identity may run `waypost agent`.
-    viewer: bool = False  # It may read everything except keys and backups, or only its namespace.
+
+    # Whether the identity may read everything except keys and backups, or only its namespace.
+    viewer: bool = False
+
     # The machines on which the identity may remove the services of Nomad's jobs.
     nomad: tuple[str, ...] = ()
-    namespace: str = ""  # The default one, which also applies to the services and keys here.
-    calls: tuple[str, ...] = ()  # The services that it may call, and therefore also look up.
+
+    # The default namespace, which also applies to the services and keys in these grants.
+    namespace: str = ""
+
+    # The services that the identity may call, and therefore also look up.
+    calls: tuple[str, ...] = ()
+
     # The exact names of the identities whose tokens the identity may obtain, as their holder.
     deploy: tuple[str, ...] = ()
 
@@ -103,7 +117,10 @@ class Downtime(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     latest_ms: int  # The cluster time at which the token would expire if downtime did not count.
-    until_wall_ms: int  # The Unix time of the expiry, by the clock before the latest downtime.
+
+    # The Unix time at which the token expires, by the clock before the latest downtime.
+    until_wall_ms: int
+
     began_wall_ms: int  # The Unix time at which the token's first downtime began.
     ended_ms: int  # The cluster time at which the latest downtime ended.
 
@@ -113,11 +130,17 @@ class Credential(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     sha256: bytes
     until_ms: int = 0  # The cluster time at which the token expires, or 0 if it never expires.
-    is_logged_out: bool = False  # The client has ended the token, so it does not count as expired.
+
+    # Whether the client has ended the token, which then does not count as expired.
+    is_logged_out: bool = False
+
     downtime: Downtime | None = None
     # The claims that a trust rule has accepted. They are checked again if the rule changes.
     claims: Claims = {}
-    is_shared: bool = False  # Several logins may have the token, so a logout must not end it.
+
+    # Whether several logins may have received the token, so that a logout must not end it.
+    is_shared: bool = False
+
     holder: str = ""  # The machine for which the token was obtained, or "" for any other token.
     # Whether `holder` is an identity that has obtained the token with its grant `deploy`.
     is_delegated: bool = False
@@ -140,13 +163,16 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: str
     grants: Grants
-    generation: int  # Changes whenever the grants or credentials change.
+    generation: int  # A version number that changes whenever the grants or credentials change.
     credentials: tuple[Credential, ...] = ()
     # The tokens that have recently expired, oldest first. They authenticate nobody.
     expired: tuple[Credential, ...] = ()
     # Whether a workload has lost its trust rule, and exists only until its resources are gone.
     is_revoked: bool = False
-    lifetime_ms: int = 0  # As an admin has set it, or 0. A rotation applies it to the new token.
+
+    # The lifetime that an admin has set, or 0. A rotation applies it to the new token.
+    lifetime_ms: int = 0
+
     # The value in the identity's certificates for mutual TLS. A new value ends all of them.
     stamp: str = ""
     # The holders whose tokens a deploy has ended, by `holder_key`.
@@ -156,7 +182,9 @@ class Identity(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Whoami(msgspec.Struct, frozen=True, gc=False):
     """The identity of a connection, as the node sees it."""
 
-    identity: str  # The name, or "" without a token while authentication is not enforced.
+    # The name, or "" for a client without a token while authentication is not enforced.
+    identity: str
+
     grants: Grants
     mode: AuthMode
     token_left_ms: int = 0  # The time until the token expires, or 0 if it never does.

@@ -23,7 +23,10 @@ LIFETIME_S: Final = 7 * 86_400
 RENEW_S: Final = 86_400  # How often a client renews its certificate.
 # The age at which a certificate needs attention. Until then, a failed renewal may be an outage.
 OVERDUE_S: Final = 2 * RENEW_S
-BACKDATED_S: Final = 3_600  # A certificate is valid this long before its issue, as clocks differ.
+
+# How long before its issue a certificate is valid, which allows for clocks that differ.
+BACKDATED_S: Final = 3_600
+
 # The purpose of a signing request, so that it cannot be used for another kind of certificate.
 PURPOSE: Final = b"mutual TLS"
 # How long an inbound proxy reports a caller after its last connection. It covers a nightly job.
@@ -36,12 +39,17 @@ MESSAGE_BYTES_MAX: Final = 128 << 10
 SILENCE_S: Final = 1.0
 
 SPARE_S: Final = 60.0  # How long an unused TLS connection to an inbound proxy stays open.
-SPARES_MAX: Final = 128  # Per client or local port. Most programs have fewer concurrent calls.
-# How long a spare has for the status line. Most callers then still have time for a handshake.
+
+# The most spare connections per client or local port. Most programs have fewer concurrent calls.
+SPARES_MAX: Final = 128
+
+# How long a spare connection may take to return the status line. Most callers then still have time
+# for a handshake.
 REUSE_S: Final = 0.5
+
 NO_STAMP: Final = "0"  # The stamp of an identity that is not in the catalog, and so has no grant.
 
-# The fix for a failed handshake.
+# The advice in the error for a failed handshake.
 CHECK_CLOCKS: Final = (
     "Check the clocks of both machines, and that no other program has the address."
 )
@@ -49,10 +57,12 @@ CHECK_CLOCKS: Final = (
 # The protocol names that a TLS handshake negotiates (ALPN)
 HTTP1: Final = "http/1.1"
 HTTP2: Final = "h2"
-# The caller is an outbound proxy or a Python client that reuses TLS. It gets a status line.
+
+# The protocol of an outbound proxy, or of a Python client that reuses TLS. Such a caller gets a
+# status line.
 PROXIED: Final = "waypost"
 
-# The first word of that status line. A reason follows ``DENIED`` and ``UNAVAILABLE``.
+# The first word of the status line. A reason follows ``DENIED`` and ``UNAVAILABLE``.
 ACCEPTED: Final = b"200"
 DENIED: Final = b"403"
 UNAVAILABLE: Final = b"503"
@@ -77,7 +87,8 @@ class Signed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     stamp: str
 
 
-# `verified` if a caller has a current certificate and the grant. Enforcement refuses others.
+# The verdict is "verified" if a caller has a current certificate and the grant. Enforcement refuses
+# all other callers.
 Verdict = Literal["verified", "no grant", "revoked", "plaintext"]
 
 
@@ -107,7 +118,7 @@ class InboundReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     known: bytes  # The `digest` of the admission that the proxy applies.
-    id: InstanceId = ""  # The instance, or "" until it is registered.
+    id: InstanceId = ""  # The instance's id, or "" until it is registered.
     incarnation: int = 0
     enforced_at: Revision = 0  # The `enforced_at` of the admission that the proxy applies.
     expects_enforcement: bool = False  # Whether the instance's own file has `mtls = "enforced"`.
@@ -146,7 +157,7 @@ class ProtectionRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     is_enforced: bool | None = None  # The new setting, or None to only show the state.
-    anyway: bool = False  # Proceed even if the change would cut off callers.
+    anyway: bool = False  # Whether to proceed even if the change would cut off callers.
 
 
 class Protection(msgspec.Struct, frozen=True, gc=False):

@@ -38,14 +38,18 @@ from waypost._base.protocol.access.identities import Grants, refuse_lists, valid
 from waypost.errors import Invalid
 from waypost.model._limits import NODE_CHARS_MAX
 
-RULES_MAX: Final = 64  # Each login compares its JWT with all rules.
-PRECEDENTS_MAX: Final = 2 * RULES_MAX  # Per rule. That is enough for two keys per older rule.
+# The maximum number of trust rules. Each login compares its JWT with all of them.
+RULES_MAX: Final = 64
+
+# The number of precedents that a rule retains, which is enough for two keys per older rule.
+PRECEDENTS_MAX: Final = 2 * RULES_MAX
 
 # The default for the maximum lifetime of a token that a login returns. A client renews such a token
 # while five minutes or more are left, which outlasts a failover.
 LIFETIME_MS: Final = 900_000
 
-LEEWAY_MS: Final = 60_000  # The default tolerance for clocks. It covers a machine without NTP.
+# The default for the tolerated difference between clocks. It covers a machine without NTP.
+LEEWAY_MS: Final = 60_000
 
 # The text that `{name}` matches if it becomes a part of a service name. Service names ignore case,
 # so uppercase letters would give two subjects the same service. With dots, a name could select a
@@ -55,14 +59,19 @@ _SERVICE_NAME: Final = "[a-z0-9][a-z0-9_-]{0,62}"
 # The text that `{name}` matches if it becomes a part of a namespace, which is a DNS label.
 _NAMESPACE: Final = "[a-z0-9](?:[a-z0-9-]{0,61}[a-z0-9])?"
 
-# The text that `{name}` matches otherwise, which includes the names of machines.
+# The text that `{name}` matches outside service names and namespaces, as in the name of a machine.
 _HOST_NAME: Final = f"[a-z0-9][a-z0-9._-]{{0,{NODE_CHARS_MAX - 1}}}"
 
 _TRUST_DOMAIN: Final = re.compile(r"spiffe://[^/]+")
 
-CLAIMS_MAX: Final = 8  # The claims that a rule may require. This bounds the work for a login.
-_LEEWAYS_MS: Final = range(3_600_000 + 1)  # A longer one would outlast most JWTs.
-# A shorter lifetime leaves no time to renew. Long ones are for Nomad, which never renews tokens.
+# The maximum number of claims that a rule requires, which bounds the work for a login.
+CLAIMS_MAX: Final = 8
+
+# The allowed leeways. A longer one would outlast most JWTs.
+_LEEWAYS_MS: Final = range(3_600_000 + 1)
+
+# The allowed lifetimes. A shorter one leaves no time to renew. Long ones are allowed because Nomad
+# never renews its tokens.
 _LIFETIMES_MS: Final = range(3_000, 365 * 86_400_000 + 1)
 
 # The public issuers, each with the claims whose value starts with a repository's owner.
@@ -93,7 +102,10 @@ class TrustRule(msgspec.Struct, frozen=True, array_like=True, gc=False):
     grants: Grants  # The grants, in which `{name}` stands for the matched part of a claim.
     lifetime_ms: int = LIFETIME_MS
     jwks_file: str = ""  # The file on each node with the issuer's keys, or "" for OIDC discovery.
-    ca_file: str = ""  # The file on each node with the CA for discovery, or "" for the system's.
+
+    # The file on each node that holds the CA for discovery, or "" for the system's CAs.
+    ca_file: str = ""
+
     token_file: str = ""  # The file on each node with a bearer token for discovery, or "" for none.
     # Whether `{name}` also matches uppercase letters, and converts them to lowercase.
     lowercases_name: bool = False

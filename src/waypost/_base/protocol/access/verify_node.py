@@ -24,8 +24,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from waypost.errors import Unavailable
 
-# The verified certificates to cache. Each node has one, so this is enough for several clusters.
+# The most verified certificates to cache. Each node has one, so this is enough for several
+# clusters.
 _NODE_CACHE_MAX: Final = 64
+
 # The DER encoding of `certificates.REGISTRY_OF_NODE`.
 _REGISTRY_OF_NODE: Final = bytes.fromhex("06146983e1af8ed6ffbbaab6f583c2b686fffa94c450")
 

@@ -18,22 +18,31 @@ PolicyName = Literal["affinity", "least_response_time", "random", "round_robin",
 
 DEFAULT_POLICY: Final[PolicyName] = "least_response_time"
 DEFAULT_MAX_ATTEMPTS: Final = 3  # Three attempts reach every replica of a typical small service.
-DEFAULT_WAIT_MS: Final = 3_000  # Covers a quick restart. HAProxy's default retries take as long.
+
+# The wait covers a quick restart. HAProxy's default retries take as long.
+DEFAULT_WAIT_MS: Final = 3_000
+
 CALLER_KEY: Final = "caller"  # The affinity key that gives each calling process one instance.
 
 # Header and cookie names are tokens (RFC 9110, section 5.6.2).
 KEY_PATTERN: Final = "^(caller|(header|cookie):[!#$%&'*+.^_`|~0-9A-Za-z-]{1,128})$"
 
 SERVER_NAME_PATTERN: Final = r"^(?=.{1,253}$)[a-z0-9_-]{1,63}(\.[a-z0-9_-]{1,63})*$"
-ATTEMPTS_MAX: Final = 10  # More would multiply the load on a service that is already failing.
+
+# More attempts would multiply the load on a service that is already failing.
+ATTEMPTS_MAX: Final = 10
+
 # A longer limit is probably a mistake in the unit. To allow longer calls, omit the limit.
 TIMEOUT_MS_MAX: Final = 3_600_000
 # A waiting call blocks one of the caller's workers, and a longer gap is not a restart.
 WAIT_MS_MAX: Final = 60_000
 GLOBS_MAX: Final = 32  # Each glob costs a match per call, and becomes a route in xDS.
-# The limit fits long gRPC method names, and keeps the settings of a service below 8 KiB.
+
+# This length fits long gRPC method names, and keeps the settings of a service below 8 KiB.
 GLOB_CHARS_MAX: Final = 200
-_WILDCARDS_MAX: Final = 4  # In Java and Node, each one multiplies the time that a match can take.
+
+# In Java and Node, each wildcard multiplies the time that a match can take.
+_WILDCARDS_MAX: Final = 4
 
 # A method and the characters of a path (RFC 3986, section 3.3), which exclude "?" and "[".
 _HTTP_GLOB: Final = r"([A-Z][A-Z-]*|\*) [/*][\w.~%!$&'()*+,;=:@/-]*"

@@ -24,8 +24,8 @@ TARGET_HEADER: Final = "waypost-service"
 # The response header or gRPC trailer with which a hook repeats the target that it has rejected.
 REJECTED_HEADER: Final = "waypost-rejected"
 
-# Added to every HTTP health probe. A check can target the registry's own HTTP API, which recognizes
-# such a probe by this header, and does not give it the permissions of a local client.
+# The header that marks every HTTP health probe. A check can target the registry's own HTTP API,
+# which must not give such a probe the permissions of a local client.
 PROBE_HEADER: Final = "waypost-probe"
 
 # The header with which the proxy marks a request that it counts as a part of a web page. A hook

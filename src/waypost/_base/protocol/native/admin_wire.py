@@ -20,7 +20,7 @@ class ClusterRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     operation: ClusterOperation
     name: str = ""  # The node to add, remove or replace, or to transfer leadership to.
-    other: str = ""  # For `replace`, the replacement node.
+    other: str = ""  # The replacement node for a `replace` operation.
     engine: str = ""  # The engine to switch to.
     settings: dict[str, str] = {}  # The settings for the new engine.
     anyway: bool = False  # Whether to `upgrade` even if that cuts off clients.
@@ -36,11 +36,16 @@ class MemberView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     nid: int  # The node id, which is chosen at random when the data directory is created.
     address: str
-    role: str  # "leader", "follower" or "learner", or "away" for a node that is not responding.
+
+    # The node's role: "leader", "follower" or "learner", or "away" if it is not responding.
+    role: str
+
     votes: bool
+
     # The index of the last log entry that the node is known to have stored. Only the leader tracks
-    # it for other nodes.
+    # this index for other nodes.
     held: int
+
     # The time since this member last communicated with the responding node. It is 0 for that node
     # itself, and -1 if the two have never communicated. It is `UNREACHABLE` if the member can
     # connect to the responding node, but not the reverse.
@@ -64,12 +69,14 @@ class ClusterState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last: int  # The index of the last log entry.
     commit: int
     members: list[MemberView]
-    unready_reason: str = ""  # A sentence on why the responding node rejects writes, or "" if not.
+
+    # A sentence that explains why the responding node rejects writes, or "" if it accepts them.
+    unready_reason: str = ""
 
 
-# `open` lowers the authentication mode by one level, from enforced to mixed or from mixed to open.
-# `obtain` stores a holder's token, and `check-token` tests a token. The grant `deploy` allows only
-# these last two.
+# The access control operations. `open` lowers the authentication mode by one level, from enforced
+# to mixed or from mixed to open. `obtain` stores a holder's token, and `check-token` tests a token.
+# The grant `deploy` allows only these two operations.
 AccessOperation = Literal[
     "list",
     "allow",
@@ -95,12 +102,17 @@ class AccessRequest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     operation: AccessOperation
-    name: str = ""  # The identity. For `list`, "" selects all identities.
+    name: str = ""  # The identity name. For `list`, an empty name selects all identities.
     grants: Grants = Grants()
-    sha256: bytes = b""  # The hash of a new token, which never leaves the client that generated it.
-    # For `allow`, the lifetime of the new token, or 0 for no expiry. For `rotate`, how long the
-    # older tokens remain valid.
+
+    # The hash of a new token. The token itself never leaves the client that generated it.
+    sha256: bytes = b""
+
+    # A token lifetime in milliseconds. For the `allow` operation, this is the lifetime of the new
+    # token, and 0 means no expiry. For the `rotate` operation, this is how long the older tokens
+    # remain valid.
     ms: int = 0
+
     replaces: bool = False  # Whether `allow` or `trust` may overwrite an identity or a rule.
     anyway: bool = False  # Whether to proceed even if the change would cut off clients.
     secret: str = ""  # For `rotate-secret`, the new secret. If it is empty, the node generates one.
@@ -125,9 +137,15 @@ class IdentityView(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
     grants: Grants
     tokens: int
-    ends_in_ms: int  # Until its last token expires. It is 0 without a token, and -1 for never.
-    instances: int  # How many the identity owns.
-    is_expired: bool = False  # It lacks a token, because its last one has recently expired.
+
+    # The time until the identity's last token expires, 0 without a token, or -1 for never.
+    ends_in_ms: int
+
+    instances: int  # The number of instances that the identity owns.
+
+    # Whether the identity lacks a token because its last one has recently expired.
+    is_expired: bool = False
+
     holders: tuple[str, ...] = ()  # The machines that hold one of the tokens.
 
 
@@ -145,10 +163,15 @@ class AccessState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     is_enforced: bool
     identities: list[IdentityView]
-    # For `allow`, 1 if the identity was created or changed. For `revoke`, the number of removed
-    # instances. For `check-token`, 1 if the token belongs to the identity and has no deadline.
+
+    # The result of the operation. The `allow` operation returns 1 if the identity was created or
+    # changed. The `revoke` operation returns the number of removed instances. The `check-token`
+    # operation returns 1 if the token belongs to the identity and has no deadline.
     outcome: int = 0
-    fingerprint: str = ""  # The registry's, for connection strings, or "" without a cluster secret.
+
+    # The registry fingerprint for connection strings, or "" if the cluster has no secret.
+    fingerprint: str = ""
+
     mode: AuthMode = "open"
     sent_to: list[str] = []  # The nodes to which this request has sent the cluster secret.
     addresses: tuple[str, ...] = ()  # The addresses at which other machines can reach the nodes.

@@ -36,7 +36,9 @@ class AgentReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # With `has_lost_checks`, the `check_hash` of each check that the node should fail, or None for
     # all of the agent's checks.
     failed_checks: list[bytes] | None = None
-    is_stopping: bool = False  # The agent stops cleanly, so the expiry of its session is no error.
+
+    # True if the agent is stopping cleanly. The expiry of its session is then not an error.
+    is_stopping: bool = False
 
 
 class AgentResults(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -64,7 +66,10 @@ class AgentEntries(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """
 
     instances: list[InstanceId]
-    ttls_ms: dict[str, int]  # For every check, by id. It is 0 for the other kinds of check.
+
+    # The TTL of every check by id, which is 0 for the other kinds of check.
+    ttls_ms: dict[str, int]
+
     # The checks that the agent must run, by the account of their owner.
     probed: dict[str, list[CheckState]]
     session: str = ""  # The value of `AgentState.session` at the end of the listing.
@@ -86,7 +91,10 @@ class AgentQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: NodeName
     query: bytes
     over_tcp: bool
-    digest: bytes = b""  # Of the answer that the agent has cached, which need not be sent again.
+
+    # The digest of the answer that the agent has cached, so that it need not be sent again.
+    digest: bytes = b""
+
     may_forward: bool = True  # False if the node must not wait for an upstream server.
     namespace: str = ""  # The agent's namespace, or "" for that of its identity.
 
@@ -96,7 +104,10 @@ class AgentReply(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     reply: bytes
     revision: Revision = 0
-    digest: bytes = b""  # Of the complete answer, or b"" if the reply is an error or was forwarded.
+
+    # The digest of the complete answer, or b"" if the reply is an error or was forwarded.
+    digest: bytes = b""
+
     # The complete answer, for the agent's cache. It is b"" if the agent already has it, or if no
     # CNAME target could be resolved.
     copy: bytes = b""

@@ -24,7 +24,8 @@ from waypost.model import validate_service
 # The largest number in a record. As Unix milliseconds, it is still a date with four digits.
 _NUMBER_MAX: Final = 10**14
 
-_QUOTED_CHARS: Final = 80  # The length of a text in an error, which fits one line.
+# The most characters of a text that an error quotes, so that it fits one line.
+_QUOTED_CHARS: Final = 80
 
 # Decodes the source whose record is read, or the command that writes a record.
 decode_application_request: Final = msgspec.msgpack.Decoder(str | PutApplication).decode

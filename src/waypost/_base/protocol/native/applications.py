@@ -30,13 +30,20 @@ from waypost._base.protocol.versioned import since
 from waypost._base.protocol.versions import V1, V2
 from waypost.model import ServiceName
 
-RECORD_BYTES_MAX: Final = 512 << 10  # Fits 30 programs on 50 machines with their histories.
-APPLICATIONS_MAX: Final = 256  # Their records together stay below 128 MiB.
-# The replicas of one program on one machine. Each needs 30 MB, so more suggest a mistake.
+# The maximum size of a record, which fits 30 programs on 50 machines with their histories.
+RECORD_BYTES_MAX: Final = 512 << 10
+
+APPLICATIONS_MAX: Final = 256  # The maximum number of records, which together stay below 128 MiB.
+
+# The most replicas of one program on one machine. Each needs 30 MB, so more suggest a mistake.
 MACHINE_REPLICAS_MAX: Final = 50
+
 # How often a deploy writes its record while it waits, which shows that it is still running.
 WRITE_INTERVAL_S: Final = 30.0
-VERSION_DIGITS: Final = 6  # A version ends with this many hex digits of the definition's hash.
+
+# The hexadecimal digits that end a version. They are a hash of the program's definition.
+VERSION_DIGITS: Final = 6
+
 _DEPLOYED_VERSION: Final = re.compile(rf".+-[0-9a-f]{{{VERSION_DIGITS}}}")
 
 # The id of a machine or a record, where it comes from a machine that may be compromised.
@@ -110,16 +117,23 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     source: str
     # The number of the latest deploy that has begun. The numbers increase, with gaps.
     deploy: int = 0
-    # How often that deploy has written the record, which lets the registry order its writes.
+
+    # How often the latest deploy has written the record, which lets the registry order its writes.
     serial: int = 0
-    # Whether that deploy was still running. An interrupted deploy leaves it set.
+
+    # Whether the latest deploy was still running. An interrupted deploy leaves this set.
     is_deploying: bool = False
+
     # The longest time that a program may take to stop. A deploy cannot write the record while it
     # stops old programs, so it may be silent that long.
     stop_ms: int = 0
     completed: int = 0  # The number of the latest deploy that has succeeded.
-    current: str = ""  # The folder of that deploy, or "" if it has removed the application.
-    # The folders of the deploys since then that have replaced some programs, but not all.
+
+    # The folder of the latest successful deploy, or "" if that deploy has removed the application.
+    current: str = ""
+
+    # The folders of the deploys since the latest successful one that have replaced some programs,
+    # but not all.
     unfinished: tuple[str, ...] = ()
 
     # The latest folders. The accepted ones are in the order of their first acceptance.
@@ -171,7 +185,9 @@ class ApplicationState(msgspec.Struct, frozen=True, kw_only=True):
     cluster_version: int = V1  # The cluster version, which limits the fields of the next record.
     # The address of a live instance of each service, as `hosts[machine][program]`.
     hosts: dict[str, dict[str, str]] = {}
-    is_full: bool = False  # The registry has no record of the application, and no room for one.
+
+    # Whether the registry has no record of the application, and no room for one.
+    is_full: bool = False
 
 
 class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
@@ -182,7 +198,7 @@ class Confirmation(msgspec.Struct, frozen=True, kw_only=True):
     machine: str
     version: str
     deploy: int
-    machine_id: Id = ""  # The id that the machine had then, or "" if it is unknown.
+    machine_id: Id = ""  # The id that the machine had at the confirmation, or "" if it is unknown.
     record_id: Id = ""  # The `id` of the deploy's record, or "" if that had none.
 
 

@@ -13,8 +13,11 @@ from collections.abc import Iterable
 from typing import Final
 from zlib import crc32
 
-GENERATION_BYTES: Final = 8  # It differs between nodes, and changes if access may have been lost.
-COUNTERS: Final = 512  # They fit in one packet, and few of an agent's services share one.
+# The size of the generation, which differs between nodes, and changes if access may have been lost.
+GENERATION_BYTES: Final = 8
+
+# The number of counters. They fit in one packet, and few of an agent's services share one.
+COUNTERS: Final = 512
 
 
 def counter_of(name: str) -> int:

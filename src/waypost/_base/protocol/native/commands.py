@@ -103,10 +103,15 @@ class OperatorValues(msgspec.Struct, frozen=True, array_like=True, gc=False):
     enabled: bool | None = None
     meta: dict[str, str] = {}  # The pairs that are added to the provider's metadata.
     why: str = ""  # The reason why `enabled` is False. It is set and reset together with `enabled`.
-    is_down: bool = False  # Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE.
+
+    # Whether Eureka clients see the maintenance as DOWN instead of OUT_OF_SERVICE.
+    is_down: bool = False
+
     # Whether the values are kept longer after the instance is gone, to survive a reboot.
     is_lasting: bool = False
-    is_inherited: bool = False  # The drain comes from `DrainHost`. Only the catalog sets this.
+
+    # Whether the drain comes from `DrainHost`. Only the catalog sets this field.
+    is_inherited: bool = False
 
 
 OverrideField = Literal["weight", "enabled", "meta"]
@@ -430,7 +435,10 @@ class ReportCheck(msgspec.Struct, frozen=True, array_like=True, tag=11, gc=False
     check_id: str
     status: CheckStatus
     output: str = ""
-    is_silent: bool = False  # The check is critical only because nothing came from its target.
+
+    # Whether the check is critical only because nothing has arrived from its target.
+    is_silent: bool = False
+
     # Whether the check has passed before, and is critical only because its probes time out.
     has_timed_out: bool = False
     # Whether the target itself gave the result. A critical one sets `CheckState.has_failed`.
@@ -459,7 +467,10 @@ class RemoveMachine(msgspec.Struct, frozen=True, array_like=True, tag=70, gc=Fal
     """
 
     node: NodeName
-    revision: int = -1  # The one that the agent's session must still have, or -1 for no condition.
+
+    # The revision that the agent's session must still have, or -1 for no condition.
+    revision: int = -1
+
     host: str = ""  # If set, only the instances at this host are deregistered, and the node stays.
 
 
@@ -500,8 +511,9 @@ class PutIdentity(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
 
     name: str
     grants: Grants
-    # The hash of the identity's new token. It is empty if the identity has no token (such as
-    # `anyone`), or should keep its existing tokens.
+
+    # The SHA-256 hash of the identity's new token. The value is empty if the identity has no token
+    # (such as `anyone`), or if the identity should keep its existing tokens.
     sha256: bytes
 
     # The lifetime of the new or latest token. With 0, a new token never expires, and the existing
@@ -592,7 +604,10 @@ class LogIn(msgspec.Struct, frozen=True, array_like=True, tag=59, gc=False):
 
     name: str  # The workload's identity, such as "orders@ci".
     subject: str  # The claim `sub` of the JWT.
-    rule: TrustRule  # The rule that accepted the JWT. If it has changed, the command is rejected.
+
+    # The rule that accepted the JWT. The command is rejected if the rule has changed since.
+    rule: TrustRule
+
     grants: Grants
     sha256: bytes
     until_ms: int
@@ -648,7 +663,7 @@ class RotateSecret(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=Fals
     to the cluster, and all pending invites are canceled.
     """
 
-    fingerprint: str  # Of the new secret.
+    fingerprint: str  # The fingerprint of the new secret.
     previous: str  # The fingerprint of the secret that is replaced.
     node_keys: tuple[bytes, ...]
     epoch: int  # The log epoch to record for the nodes that lose access, as in `DismissNode`.
@@ -761,14 +776,19 @@ class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     ``trust``. The names of these fields are the values of ``EntryKind``.
     """
 
-    source: str  # The configuration's name. Each stored entry records the source it belongs to.
+    # The name of the configuration. Each stored entry records the source that it belongs to.
+    source: str
+
     services: dict[ServiceName, DeclaredService] = {}
     prunes: bool = False  # Whether to delete the source's earlier entries that the command omits.
     identities: dict[str, Grants] = {}
     trust: dict[str, TrustRule] = {}
     # The default namespace that the client has added to the names. It limits the pruning.
     namespace: str = ""
-    takes_over: bool = False  # Adopt existing entries that belong to another source, or to none.
+
+    # Whether to adopt existing entries that belong to another source, or to no source.
+    takes_over: bool = False
+
     workers: dict[ServiceName, DeclaredWorker] = {}
     jobs: dict[ServiceName, DeclaredJob] = {}
 
@@ -871,7 +891,8 @@ class Refused(msgspec.Struct, frozen=True, array_like=True, gc=False):
     message: str
 
 
-# The result that a command's docstring describes, or `Refused` if the command was rejected.
+# The result of a command, or a `Refused` value if the command was rejected. The docstring of each
+# command describes its result.
 Outcome = int | Refused | bytes
 
 

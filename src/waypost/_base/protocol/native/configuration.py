@@ -47,7 +47,7 @@ class ConfigurationRequest(msgspec.Struct, frozen=True, array_like=True):
 
     action: Literal["diff", "apply", "export"]
     configuration: Apply  # The wanted entries. An export uses only `namespace`, to select entries.
-    anyway: bool = False  # Proceed even if the changes would cut off clients.
+    anyway: bool = False  # Whether to proceed even if the changes would cut off clients.
 
 
 class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
@@ -61,7 +61,9 @@ class ConfigurationResult(msgspec.Struct, frozen=True, array_like=True):
     warnings: list[str] = []
     # For `diff`, the error that lists the clients that the changes would cut off, or "".
     refusal: str = ""
-    enforced: list[str] = []  # For `apply`, the services for which it began to enforce mutual TLS.
+
+    # For `apply`, the services whose enforcement of mutual TLS it has switched on.
+    enforced: list[str] = []
 
 
 def validate_source(source: object) -> str:

@@ -95,7 +95,9 @@ class EntryChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     kind: EntryKind
     name: str
     action: EntryAction
-    owner: EntrySource | None = None  # The entry's source, if it is not that of the request.
+
+    # The entry's source, if that is not the source of the request.
+    owner: EntrySource | None = None
 
     @property
     def key(self) -> EntryKey:

@@ -15,7 +15,8 @@ from waypost._base.protocol.routing.rollouts import VersionShare
 from waypost._base.protocol.routing.rules import RoutingRule, Split, SplitEvent
 from waypost.model import ChangeKind, Health, InstanceId, Record, Revision
 
-LIMIT_MAX: Final = 1_000  # The changes in one history response. The limit keeps responses small.
+# The maximum number of changes in one history response. The limit keeps responses small.
+LIMIT_MAX: Final = 1_000
 
 InstanceEvent = Literal[Health, "suspect", "removed", "lost"]
 
@@ -318,7 +319,7 @@ class VersionCalls(msgspec.Struct, frozen=True):
     """The attempts on one version's instances in the reports that arrived at about one time."""
 
     version: str
-    age_s: int  # The whole seconds since the first of these reports.
+    age_s: int  # The whole seconds since the first of the counted reports.
     calls: int
     failed: int  # The attempts that got a server error or no response.
 

@@ -19,11 +19,11 @@ _LEN_MIN: Final = _HEAD_BYTES - _LENGTH_BYTES
 
 _unpack = _HEAD.unpack_from
 
-# The limit for the first frame on a connection. The client has not authenticated yet, so it is low
-# to prevent memory exhaustion attacks.
+# The maximum size of a connection's first frame. The client has not authenticated yet, so the limit
+# is low to prevent memory exhaustion attacks.
 HANDSHAKE_BYTES_MAX: Final = 4 << 10
 
-Frame = tuple[int, int, bytes]  # The kind, the id and the body.
+Frame = tuple[int, int, bytes]  # A decoded frame as (kind, id, body).
 
 
 def encode_frame(kind: int, frame_id: int, body: bytes = b"") -> bytes:

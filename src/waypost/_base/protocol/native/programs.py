@@ -4,7 +4,8 @@ from typing import Final, Literal
 
 import msgspec
 
-REPLICAS_MAX: Final = 100  # The running copies that the registry records for one worker or job.
+# The number of running copies that the registry records for one worker or job.
+REPLICAS_MAX: Final = 100
 
 # The failure of a program that was asked to stop, and took too long. It is no crash.
 KILLED_AT_STOP: Final = "was killed, because it had not stopped within its drain"

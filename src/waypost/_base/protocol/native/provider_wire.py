@@ -61,7 +61,10 @@ class Drain(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service: ServiceName
     id: InstanceId
     deadline_ms: int = 10_000
-    incarnation: int = 0  # The one that the instance must have, or 0 to skip this check.
+
+    # The incarnation number that the instance must have, or 0 to skip this check.
+    incarnation: int = 0
+
     # True if the instance is about to stop. The node then skips the wait if no other instance can
     # take the calls, which fail in any case until the instance has restarted.
     is_stopping: bool = False

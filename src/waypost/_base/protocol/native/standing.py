@@ -39,7 +39,9 @@ class StandingRequest(msgspec.Struct, frozen=True):
     token: str = ""
     # The volumes and temporary paths that are no longer mounted. They need the program's token.
     lost_paths: tuple[str, ...] = ()
-    # Set in one last request after such an end. It needs the program's token.
+
+    # Set only in the last request of a replica whose start has failed. It needs the program's
+    # token.
     failed_start: FailedStart | None = None
 
     __repr__ = repr_without("token")

@@ -42,8 +42,9 @@ from waypost.model import (
 
 PROTOCOL_VERSION: Final = 1
 
-# The recent writes per client that the server remembers to detect duplicates. The limit bounds its
-# memory. A client must not retry an older write, because the server could no longer recognize it.
+# The number of recent writes per client that the server remembers in order to detect duplicates.
+# The limit bounds the server's memory use per client. A client must not retry an older write,
+# because the server could no longer recognize it as a duplicate.
 WRITES_PER_CLIENT: Final = 16
 
 # How long a client may resend a write. The registry deduplicates it for at least twice as long.
@@ -88,7 +89,7 @@ CHOICE: Final = 24
 # the response is `AgentState`.
 AGENT_REPORT: Final = 26
 
-AGENT_DNS: Final = 27  # An agent forwards a DNS query. The response is `AgentReply`.
+AGENT_DNS: Final = 27  # Carries a DNS query from an agent. The response is `AgentReply`.
 
 # An agent sends this instead of `HELLO` to switch the connection to HTTP/1.1. The body is
 # `AgentTunnel`. The agent sends its first HTTP request after the response.
@@ -98,19 +99,19 @@ AGENT_TUNNEL: Final = 28
 # a `LoginToken`.
 LOGIN: Final = 29
 
-# A consumer reports its attempts, if `Welcome.traffic_ms` is set. The body is a `TrafficReport`
-# (see `traffic`), and the response is a `PACE`.
+# Reports a consumer's attempts, if `Welcome.traffic_ms` is set. The body is a `TrafficReport` (see
+# `traffic`), and the response is a `PACE`.
 TRAFFIC: Final = 30
 
 # Controls a rollout. The body is a `RolloutRequest`, and the response is a `PIECE` with the
 # `RolloutStatus`.
 ROLLOUT: Final = 31
 
-# A gateway reports its attempts by address. The body is an `AttemptReport` (see `attempts`), and
-# the response is a `PIECE` with a `ReportReceipt`.
+# Reports a gateway's attempts by address. The body is an `AttemptReport` (see `attempts`), and the
+# response is a `PIECE` with a `ReportReceipt`.
 ATTEMPTS: Final = 55
 
-AGENT_RESULTS: Final = 61  # An agent reports the results of checks (see `AgentResults`).
+AGENT_RESULTS: Final = 61  # Reports the results of an agent's checks (see `AgentResults`).
 AGENT_ENTRIES: Final = 62  # Requests the `AgentEntries` of the machine whose name is the body.
 AGENT_ACCOUNT: Final = 63  # Requests the account of a client's token (see `AgentAccount`).
 
@@ -126,7 +127,7 @@ READY: Final = 96
 # response is a `PIECE` with the `Signed` certificate.
 SIGN: Final = 97
 
-# An inbound proxy polls for the callers that it may admit. The body is an `InboundReport`, and the
+# Polls for the callers that an inbound proxy may admit. The body is an `InboundReport`, and the
 # response is a `PIECE` with an `Admission` or nil.
 ADMISSION: Final = 98
 
@@ -134,13 +135,13 @@ ADMISSION: Final = 98
 # response is a `PIECE` with the `Protection`.
 PROTECTION: Final = 99
 
-# An admin reads or writes the record of a deployed application. The body is a source or a
+# Reads or writes the record of a deployed application, for an admin. The body is a source or a
 # `PutApplication`. The response is a `PIECE` with the `ApplicationState`, or with nil after a
 # write.
 APPLICATION: Final = 100
 
-# A deployed program asks whether it must stop. It needs no `HELLO`. The body is a
-# `StandingRequest`, and the response is a `PIECE` with the `Standing`.
+# Asks whether a deployed program must stop, and needs no `HELLO`. The body is a `StandingRequest`,
+# and the response is a `PIECE` with the `Standing`.
 STANDING: Final = 101
 
 # Frames sent by either side
@@ -195,19 +196,30 @@ CALLS: Final = 64
 
 LEADING: Final = 102  # Reports a new value of `Welcome.is_leading`.
 
-# The largest frame that a client accepts. It must hold all instances of a large service.
+# The largest frame that a client accepts. One frame must be able to hold all instances of a large
+# service.
 RESPONSE_BYTES_MAX: Final = 64 << 20
-# Per frame. A larger snapshot is split into several frames, so that each is decoded quickly.
-RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
-CHECKS_PER_RESPONSE_MAX: Final = 1_000  # Keeps the response small.
 
-# The long-running requests in progress per connection. Each runs in its own task, so this bounds
-# the memory that one client can use.
+# The maximum number of records per snapshot frame. Larger snapshots are split into several frames,
+# so that each frame can be decoded quickly.
+RECORDS_PER_SNAPSHOT_MAX: Final = 1_000
+
+# The maximum number of health checks in one response. The limit keeps the response small.
+CHECKS_PER_RESPONSE_MAX: Final = 1_000
+
+# The maximum number of long-running requests in progress per connection. Each of these requests
+# runs in its own task, so the limit bounds the memory that one client can use.
 TASKS_MAX: Final = 256
 
-WATCHES_PER_CONNECTION_MAX: Final = 10_000  # Keeps one client from exhausting the node's memory.
-PING_MS: Final = 1_000  # A client that expects a response pings after this much silence.
-PINGS_PER_LEASE: Final = 3  # With three intervals per lease, one late ping does not end a session.
+# The maximum number of watches per connection. The limit prevents a single client from exhausting
+# the node's memory.
+WATCHES_PER_CONNECTION_MAX: Final = 10_000
+
+# The keep-alive interval. A client that expects a response pings after this much silence.
+PING_MS: Final = 1_000
+
+# The number of ping intervals per lease. With three, one late ping does not end a session.
+PINGS_PER_LEASE: Final = 3
 
 # How long either side waits for an expected frame before disconnecting. It spans several ping
 # intervals, so that a single late ping does not close the connection.
@@ -242,7 +254,10 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cluster: str  # The cluster id. Revision numbers from different clusters cannot be compared.
     revision: Revision
     ping_ms: int  # The idle time after which a client that expects a response sends a ping.
-    deadline_ms: int  # Either side closes the connection if an expected frame takes longer.
+
+    # How long either side waits for an expected frame before it closes the connection.
+    deadline_ms: int
+
     # The native addresses of the members and the usable learners. Empty for a single node.
     members: tuple[str, ...] = ()
     leader: str = ""  # The name of the last known leader, or "" if there is none.
@@ -350,7 +365,10 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     service: ServiceName
     since: Revision = 0
-    weights: bool = False  # Also send load balancing weights, in `WEIGHTS` frames.
+
+    # Whether the node should also send load balancing weights, in `WEIGHTS` frames.
+    weights: bool = False
+
     # The name of the client program, if it sends requests to the watched service. The node may then
     # send `WHICH` frames to sample the client's load balancing decisions.
     consumer: str = ""
@@ -365,7 +383,9 @@ class Watch(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # How long ago the client last knew that its copy was current, or 0 if that is unknown. The node
     # uses this to detect a `since` revision from a part of the log that has been lost.
     since_age_ms: int = 0
-    rule: bool = False  # Also send routing rules, in `RULE` or `RULES` frames.
+
+    # Whether the node should also send routing rules, in `RULE` or `RULES` frames.
+    rule: bool = False
 
 
 class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -397,8 +417,11 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     site: str = ""  # The site whose services a `services` request lists.
     prefix: str = ""  # The prefix of the keys that a `keys` request returns.
     min_revision: Revision = 0  # For `splits`, the latest revision that the client has seen.
-    namespace: str = ""  # If set, it limits a `search`, or a `history` of all services.
-    text: str = ""  # What a `search` request looks for.
+
+    # The namespace to which a `search`, or a `history` of all services, is limited, if any.
+    namespace: str = ""
+
+    text: str = ""  # The text that a `search` request looks for.
 
 
 class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -406,7 +429,9 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     revision: Revision
     records: list[Record]
-    more: bool = False  # More frames follow. The snapshot is complete only after the last one.
+
+    # True if more frames follow. The snapshot is complete only after the last frame.
+    more: bool = False
 
 
 class Changes(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -20,13 +20,15 @@ from waypost.model import InstanceId, ServiceName
 
 # A service, an instance and its version. These are the first three fields of every key.
 Target = tuple[ServiceName, InstanceId, str]
-# A target, a status and a latency bucket.
+
+# A service, an instance, its version, a status and a latency bucket.
 AttemptKey = tuple[ServiceName, InstanceId, str, str, int]
-# A target, a status and a route, such as "GET /orders/*".
+
+# A service, an instance, its version, a status and a route, such as "GET /orders/*".
 RouteKey = tuple[ServiceName, InstanceId, str, str, str]
 
 # The markers that replace a latency bucket
-FAILED: Final = -1
+FAILED: Final = -1  # The attempt has failed.
 UNTIMED: Final = -2  # The attempt has no meaningful duration.
 OVERDUE: Final = -3  # The attempt is still open, and has had no response for `OVERDUE_S`.
 # The attempt was counted as a success, but has failed since. See `Retractions`.
@@ -41,6 +43,7 @@ PAGE_PART: Final = "page part "
 # The key counts page loads that have failed because one of their parts had this status.
 PAGE_FAILURE: Final = "page failure "
 
+# The latency bucket of an attempt that has taken `OVERDUE_S`.
 OVERDUE_BUCKET: Final = bucket_of(OVERDUE_S * 10**9)
 
 

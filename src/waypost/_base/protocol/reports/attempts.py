@@ -13,11 +13,17 @@ from waypost._base.protocol.reports.statuses import STATUSES
 from waypost._base.protocol.reports.traffic import CONSUMER_CHARS_MAX
 from waypost.model._limits import SERVICE_PATTERN
 
-ATTEMPTS_PER_REPORT_MAX: Final = 1_000  # A report can then be decoded in about a millisecond.
-# For a service name or an address. The longest host name and a port fit.
+# The most items in one report, which can then be decoded in about a millisecond.
+ATTEMPTS_PER_REPORT_MAX: Final = 1_000
+
+# The maximum length of a service name or an address. The longest host name and a port fit.
 NAME_CHARS_MAX: Final = 300
-ATTEMPT_REPORT_BYTES_MAX: Final = 1 << 20  # The limit of every HTTP body.
-LATENCY_MS_MAX: Final = 10**9  # Far beyond the last bucket of the histogram.
+
+# The maximum size of a report, which is also the limit of every HTTP body.
+ATTEMPT_REPORT_BYTES_MAX: Final = 1 << 20
+
+# The longest latency, which is far beyond the last bucket of the histogram.
+LATENCY_MS_MAX: Final = 10**9
 
 _Name = Annotated[str, Meta(max_length=NAME_CHARS_MAX)]
 # The node checks these two rules itself, so that its errors can state the fix.

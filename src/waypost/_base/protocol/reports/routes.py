@@ -13,8 +13,11 @@ import re
 from collections.abc import Hashable
 from typing import Final
 
-ROUTE_CHARS_MAX: Final = 200  # Fits long gRPC method names.
-ROUTES_PER_REPORT_MAX: Final = 32  # A route counts once for each instance and status.
+ROUTE_CHARS_MAX: Final = 200  # This length fits long gRPC method names.
+
+# The most routes in a report. A route counts once for each instance and status.
+ROUTES_PER_REPORT_MAX: Final = 32
+
 GRPC: Final = "gRPC"  # The method of a gRPC call, whose route is its whole path.
 _SEGMENTS_MAX: Final = 8  # A deeper path is cut, because it probably names a file.
 _SEGMENT_CHARS_MAX: Final = 64
@@ -26,12 +29,13 @@ _NOT_PATH: Final = re.compile(
     re.DOTALL,
 )
 _HTTP_METHOD: Final = re.compile(r"[A-Z][A-Z-]{0,15}")
-_GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)  # Such as "/shop.Orders/Create".
+_GRPC_METHOD: Final = re.compile(r"/[\w.]+/\w+", re.ASCII)  # A path such as "/shop.Orders/Create".
 
 # Patterns for a whole segment of a path
 
-# Such as "v1.2", which is not an id.
+# A version such as "v1.2", which is not an id.
 _DOTTED_VERSION: Final = re.compile(r"v\d{1,2}(\.\d{1,2}){1,2}")
+
 # A host name under a common domain, or an IPv6 or MAC address. These ids can resemble words.
 _ADDRESS: Final = re.compile(
     r".+\.(com|net|org|io|dev|edu|gov|local|internal|au|br|ca|cn|de|eu|fr|jp|nl|se|uk)"
@@ -40,7 +44,7 @@ _ADDRESS: Final = re.compile(
 
 # Patterns for the parts of a segment, such as "order" and "items" in "order-items"
 _SEPARATOR: Final = re.compile(r"[-_.:$]")
-_API_VERSION: Final = r"v\d{1,2}([a-z]+\d{0,2})?"  # Such as "v2" or "v1beta1".
+_API_VERSION: Final = r"v\d{1,2}([a-z]+\d{0,2})?"  # A version such as "v2" or "v1beta1".
 _TERM_WITH_DIGITS: Final = r"oauth2|2fa|s3|ec2|h2|k8s|i18n|ipv[46]|sha(1|256)|base64|mp[34]"
 _NOT_HEX_ID: Final = r"(?![a-fA-F]{8,}\Z)"
 _FIRST_WORD: Final = r"[a-z]{1,20}|[A-Z]{1,5}|[A-Z][a-z]{2,20}"

@@ -17,7 +17,10 @@ EXCEPTION: Final = "exception"
 UNKNOWN: Final = "unknown"  # The reporter does not say why the attempt failed.
 # The call found no instance. Only figures use this label, because the call had no attempt.
 NO_INSTANCE: Final = "no_instance"
-REDIRECT: Final = "redirect"  # A success, which reports count but do not list by status.
+
+# The response was a redirect. That is a success, which reports count but do not list by status.
+REDIRECT: Final = "redirect"
+
 # A browser's redirects did not end. Only a page load fails with this label.
 REDIRECT_LOOP: Final = "redirect_loop"
 _NOT_MODIFIED: Final = 304  # The only 3xx status that does not send the client elsewhere.
@@ -28,7 +31,8 @@ FAILURES: Final = frozenset((
     "429", *map(str, range(500, 600)),
     "DATA_LOSS", "DEADLINE_EXCEEDED", "INTERNAL", "RESOURCE_EXHAUSTED", "UNAVAILABLE", "UNKNOWN",
 ))  # fmt: skip
-# Those that are not failures are client errors.
+
+# All statuses. Those that are not failures are client errors.
 STATUSES: Final = FAILURES | {
     *map(str, range(400, 500)),
     "ABORTED", "ALREADY_EXISTS", "CANCELLED", "FAILED_PRECONDITION", "INVALID_ARGUMENT",

@@ -57,16 +57,18 @@ from waypost.model import InstanceId, ServiceName
 
 _PAGE_ROLES: Final[dict[str, PageRole]] = {PAGE_PART: "part", PAGE_FAILURE: "failure"}
 
-_RowKey = tuple[ServiceName, InstanceId, str, str]  # A target and a status prefix.
+# A service, an instance, its version and a status prefix.
+_RowKey = tuple[ServiceName, InstanceId, str, str]
 
-# The further reports in which a success may be omitted. They take about a minute.
+# The number of further reports in which a success may be omitted. They take about a minute.
 _WAIT_REPORTS: Final = 12
 
 _Series = tuple[ServiceName, InstanceId, str, str]  # An `AttemptKey` without its latency bucket.
 
 PageFault = Literal["error", "missing file", "client error"]
 
-_FAILED_PAGES_MAX: Final = 4_096  # Clients can invent any number of failed page loads.
+# The number of failed page loads that are remembered. Clients can invent any number of them.
+_FAILED_PAGES_MAX: Final = 4_096
 
 CallResult = Literal["answered", "failed", "no_instance"]
 
@@ -188,7 +190,9 @@ def _split_key(key: AttemptKey) -> tuple[_Series, int]:
 class PagePart(NamedTuple):
     """A request that a web page has made, such as for a script or an image."""
 
-    load_id: bytes = b""  # The page load that fails if this request fails, or b"" if there is none.
+    # The id of the page load that fails if this request fails, or b"" if there is none.
+    load_id: bytes = b""
+
     # Whether the page works without the file, as it does without an image.
     may_be_missing: bool = False
     may_redirect: bool = True  # False after so many redirects that another one shows a loop.
@@ -240,7 +244,9 @@ class Tally:
     )  # fmt: skip
 
     def __init__(self) -> None:
+        # The attempts by service, instance, version, status and latency bucket.
         self.attempts = defaultdict[AttemptKey, int](int)
+
         # Some of the failed attempts, with their route in the place of the bucket.
         self.routes = RouteCounts[RouteKey]()
         self.calls = defaultdict[tuple[ServiceName, CallResult], int](int)

@@ -19,14 +19,19 @@ import msgspec
 Level = Literal["normal", "impaired", "failing"]
 
 BUCKETS_PER_DOUBLING: Final = 3  # Each bucket of the histogram ends 26% above the previous one.
-BUCKETS: Final = 64  # The last one holds every latency above about 160 s.
-_FIRST_BOUND_NS: Final = 100_000  # The first bucket's end. Hardly any network call is faster.
+BUCKETS: Final = 64  # The number of buckets. The last one holds every latency above about 160 s.
+
+# The upper bound of the first bucket. Hardly any call over a network is faster.
+_FIRST_BOUND_NS: Final = 100_000
+
 # The usual interval between a consumer's reports. It lets a rollout react within seconds, and keeps
 # thousands of consumers cheap.
 REPORT_S: Final = 5.0
-# An attempt without a response is reported as overdue after this time. Many clients wait for
+
+# The time after which an attempt without a response is reported as overdue. Many clients wait for
 # minutes or forever, so a rollout cannot wait for their timeouts.
 OVERDUE_S: Final = 5
+
 # How long a caller must have waited for its cancellation to count as a failed call. This is just
 # below one second, the shortest common timeout. A caller that stops sooner has probably lost
 # interest.
@@ -35,16 +40,22 @@ PATIENCE_S: Final = 0.9
 # meant to wait: the server responds shortly before the deadline, or the caller cancels it on exit.
 # Neither the wait nor the cancellation affects the state of the service.
 LONG_POLL_SHARE: Final = 0.9
-# A stream that breaks after this age is no error, because every deployment ends such streams.
+
+# A stream that breaks after this age does not count as an error. Every deployment ends such
+# streams.
 STREAM_S: Final = 60.0
-# At this age, an open stream counts as a success. A rollout needs evidence well before `STREAM_S`,
-# and most streams that break do so sooner.
+
+# The age at which an open stream counts as a success. A rollout needs evidence well before
+# `STREAM_S`, and most streams that break do so sooner.
 SERVED_S: Final = 10.0
+
 # A consumer's own name is cut to this length, so that it cannot fill a node's memory.
 CONSUMER_CHARS_MAX: Final = 128
 # The most instances, and the most services, in one frame, which keeps it cheap.
 ROWS_PER_REPORT_MAX: Final = 200
-REPORT_BYTES_MAX: Final = 256 << 10  # Leaves room for full histograms and long names.
+
+# The maximum size of a report, which leaves room for full histograms and long names.
+REPORT_BYTES_MAX: Final = 256 << 10
 
 TrafficSource = Literal["python", "proxy", "tcp", "envoy", "grpc", "log", "provider"]
 """The kind of program that has counted the attempts.
@@ -94,8 +105,10 @@ class Counts(msgspec.Struct, array_like=True, gc=False):
     """The attempts of one period."""
 
     requests: int = 0
-    # The attempts that the instance failed or rejected, without client errors like 404.
+
+    # The attempts that the instance failed or rejected. This excludes client errors like 404.
     errors: int = 0
+
     # The number of attempts in each bucket, without the errors. Empty buckets are omitted. An
     # attempt that the consumer itself has ended counts with the time that it waited. A gRPC stream
     # is in no bucket, because the application decides how long it lasts.
@@ -155,7 +168,10 @@ class TrafficReport(msgspec.Struct, array_like=True, gc=False):
     """The body of a ``TRAFFIC`` frame."""
 
     consumer: str  # The name of the client program, as in `Watch`.
-    period_ms: int  # The period that the report covers ends when the report is sent.
+
+    # The length of the period that the report covers, which ends when the report is sent.
+    period_ms: int
+
     services: dict[str, list[InstanceCounts]]
     calls: dict[str, CallCounts] = {}
     source: TrafficSource = "python"

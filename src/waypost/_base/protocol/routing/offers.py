@@ -117,7 +117,11 @@ class Candidate(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
 
     version: str
     health: Health
-    contact: int  # `HEALTHY`, or `SUSPECT` or `UNCONFIRMED` if the registry has no contact with it.
+
+    # The contact is `HEALTHY`, or else `SUSPECT` or `UNCONFIRMED` if the registry has no contact
+    # with the instance.
+    contact: int
+
     weight: float
     is_resolvable: bool = True
     is_drained: bool = False
@@ -168,7 +172,9 @@ class Offer(msgspec.Struct, frozen=True, gc=False):
     # Whether an API must state the default weight of 1, because another instance has more. The
     # framework Kratos would count a missing weight as 100.
     must_state_weight: bool = False
-    # A whole number that replaces the own weight, if some own weights are not whole numbers.
+
+    # A whole number that replaces the instance's own weight, if some instances have fractional
+    # weights.
     scaled_weight: int | None = None
 
     @property

@@ -13,7 +13,7 @@ ReadyState = Literal[
     "unregistered", "unhealthy", "circular", "canary", "rejected", "ready", "unreachable", "refused"
 ]
 
-# The texts are fixed, because anyone can read a readiness port.
+# The text for each state. The texts are fixed, because anyone can read a readiness port.
 REASONS: Final[dict[ReadyState, str]] = {
     "unregistered": "The instance has not registered. If that lasts, check its log, its version "
     "and its connection to the registry.",

@@ -16,7 +16,9 @@ from waypost.model._limits import RULE_ITEMS_MAX, STRING_CHARS_MAX, TEXT_CHARS_M
 
 # The longest duration in a plan. A longer one is more likely a mistake in the unit.
 DURATION_MS_MAX: Final = 30 * 86_400_000
-DEFAULT_MAX_SLOWDOWN: Final = 1.25  # Equal instances on different machines can differ this much.
+
+# Equal instances on different machines can differ by this factor.
+DEFAULT_MAX_SLOWDOWN: Final = 1.25
 
 RolloutFailureAction = Literal["rollback", "pause"]
 """The reaction to a rollout that fails."""

@@ -16,7 +16,7 @@ from waypost.model._names import command_argument
 # Only a deploy uses "cancel", for a version that it has removed before accepting it.
 RolloutAction = Literal["status", "start", "pause", "resume", "abort", "promote", "cancel"]
 
-# The fix for a service whose callers do not report.
+# The advice for a service whose callers do not report.
 HOW_TO_REPORT: Final = (
     "Callers report if they use 'waypost run' (with --upstream, except for Python), "
     "'waypost proxy' or 'waypost report'."
@@ -46,7 +46,10 @@ class RolloutRequest(msgspec.Struct, frozen=True, array_like=True):
 
     service: ServiceName
     action: RolloutAction
-    version: str = ""  # The one to act on. Except for "start", the default is the latest rollout's.
+
+    # The version to act on. Except for "start", it defaults to that of the latest rollout.
+    version: str = ""
+
     plan: RolloutPlan = RolloutPlan()
     # The fields of `plan` whose values come from the service's declaration instead.
     omitted: tuple[str, ...] = ()
