@@ -41,7 +41,8 @@ from waypost._client.link.failover import unreachable
 from waypost._client.link.remembered_members import known_addresses
 from waypost.errors import Invalid, TimedOut, Unauthenticated, Unavailable
 
-CONNECT_S: Final = 3.0  # Per node. It is generous, because admin requests are not retried.
+# The timeout for connecting to one node. It is generous, because admin requests are not retried.
+CONNECT_S: Final = 3.0
 
 # The timeout for a membership or access change. It exceeds the sum of the node's own timeouts,
 # whose errors name the step that failed.

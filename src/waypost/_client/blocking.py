@@ -34,7 +34,9 @@ from waypost.model import Health, Instance, Record, Revision, ServiceName, Sourc
 class _Blocking[Wrapped: OnClientLoop](Protocol):
     """A blocking wrapper around an asyncio object, which it creates if necessary."""
 
-    def _wrapped(self) -> Wrapped: ...
+    def _wrapped(self) -> Wrapped:
+        """Return the asyncio object, creating it if necessary."""
+        ...
 
 
 def _waits_for[Wrapped: OnClientLoop, **P, T](

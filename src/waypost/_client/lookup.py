@@ -85,7 +85,8 @@ class Lookup:
         self._query = query
         self._consistency: wire.Consistency = consistency
         self._max_stale_ms = max_stale_ms
-        # The caller has ruled out a cached result in place of the node's response.
+
+        # Whether the caller has ruled out a cached result in place of the node's response.
         self._wants_fresh = consistency != "default" or max_stale_ms >= 0
 
     async def run(self) -> ResolveResult:
@@ -239,6 +240,7 @@ class Lookup:
         return self._cached_result(self._full_name(), self._query)
 
     def _cached_entry(self, service: ServiceName) -> CachedService | None:
+        """Return the complete cached state of a service, or None if nothing is cached."""
         live_view = self._core.views.find(service)
         if live_view is not None:
             return live_view.cached()

@@ -25,16 +25,20 @@ from typing import Final
 from waypost._base.protocol.generated_ids import lasting_name
 from waypost._client.balance.endpoint import TrackedEndpoint
 
-# The consecutive failures after which the process's instance may be ejected. Moving to another
-# instance ends the process's sessions, so a few bad requests must not be enough.
+# The number of consecutive failures after which the process's instance may be ejected. Moving to
+# another instance ends the process's sessions, so a few bad requests must not be enough.
 _BROKEN_FAILURES: Final = 5
 
-_BROKEN_NS: Final = 2_000_000_000  # The failures must also last this long, unlike a brief fault.
+# How long the instance must also have kept failing before it may be ejected, so that a brief fault
+# is not enough.
+_BROKEN_NS: Final = 2_000_000_000
 
 AffinityKey = str | bytes | int
 """A value that identifies related calls. A number or a string equals its text in UTF-8."""
 
-_COLUMNS: Final = 1024  # Precomputed bytes per instance. The shares of the keys vary by 3%.
+# The number of precomputed bytes per instance. The instances' shares of the keys vary by 3%.
+_COLUMNS: Final = 1024
+
 _LEVELS: Final = bytes(range(256))
 
 

@@ -40,10 +40,12 @@ _RESET_COST: Final = 1 / 16
 # of a process that calls rarely, which would otherwise forget each failure and retry every call.
 _FAILURE_MEMORY_S: Final = 60.0
 
-# The spare token's refill time while no response arrives.
+# How long the spare token takes to refill while no response arrives.
 _SPARE_REFILL_S: Final = _FAILURE_MEMORY_S
-# Earned tokens decay, or a long healthy period would pay for a flood of retries.
+
+# The half-life of earned tokens. A long healthy period must not pay for a flood of retries.
 _HALF_LIFE_S: Final = 1.0
+
 _RECENT_RESPONSE_S: Final = 1.0  # How long a response counts as evidence that its instance works.
 
 # How long an instance counts as failing after a timeout, even if it responds in time again. In an
@@ -51,9 +53,9 @@ _RECENT_RESPONSE_S: Final = 1.0  # How long a response counts as evidence that i
 # all others, and fall behind again. At 80% load, this can repeat forever.
 _SETTLING_S: Final = 6.0
 
-# Retries need no token while at most this many instances fail, even in a large service. The limit
-# of half the instances is not enough, because a process that calls rarely would need minutes to see
-# half of a large service fail.
+# The number of failing instances up to which retries need no token, even in a large service. The
+# limit of half the instances is not enough, because a process that calls rarely would need minutes
+# to see half of a large service fail.
 _FEW_FAILING_MAX: Final = 3
 
 # Instances that have the same version, or the same zone, often fail together.
@@ -62,7 +64,9 @@ _FAILURE_DOMAINS: Final = (attrgetter("instance.version"), attrgetter("instance.
 
 class RetryVerdict(NamedTuple):
     is_allowed: bool
-    avoided: frozenset[InstanceId] = frozenset()  # The retry uses these only if no other is left.
+
+    # The instances that the retry should use only if no other is left.
+    avoided: frozenset[InstanceId] = frozenset()
 
 
 class _History(msgspec.Struct):
@@ -75,7 +79,9 @@ class _History(msgspec.Struct):
     served_at_s: float = -inf
     timed_out_at_s: float = -inf
     erred_at_s: float = -inf
-    responses_owed: int = 0  # The responses still needed to make up for the latest error.
+
+    # The number of responses that the instance needs to make up for its latest error.
+    responses_owed: int = 0
 
     def is_stalled(self, now_s: float) -> bool:
         """Return True if the instance counts as failing because of a timeout."""
@@ -96,11 +102,11 @@ class RetryBudget:
     """The limit on one process's retries to one service. Times are in seconds."""
 
     def __init__(self, now_s: float) -> None:
-        # The part up to 1 is the spare token, and the rest has been earned. As time passes, `_age`
-        # moves the balance toward 1, from above or from below.
+        # The balance. The part up to 1 is the spare token, and the rest has been earned. As time
+        # passes, `_age` moves the balance toward 1, from above or from below.
         self._tokens = 1.0
 
-        self._aged_at_s = now_s
+        self._aged_at_s = now_s  # The time up to which `_age` has been applied.
         self._histories = WeakKeyDictionary[TrackedEndpoint, _History]()
         # The target of the latest retry. If it responds, the spare token is refilled at once.
         self._retried: TrackedEndpoint | None = None

@@ -54,33 +54,61 @@ class TrackedEndpoint:
 
         # The calls to the instance (``pool``).
         self.record = record
-        self.in_flight = 0
-        self.last_call_succeeded = True  # Refers to the latest recorded call, if there is one.
-        self.skip_recording_until_s = 0.0  # Applies only to fast, successful calls.
-        # After a recent failure, this many more calls go elsewhere if they cannot be retried.
+        self.in_flight = 0  # The number of calls that have started but not ended.
+
+        # Whether the latest recorded call was a success. It is True before the first call.
+        self.last_call_succeeded = True
+
+        # The time until which callers need not record fast, successful calls.
+        self.skip_recording_until_s = 0.0
+
+        # How many more calls go to another instance, because this one has failed recently. This
+        # applies only to calls that cannot be retried.
         self.calls_left_to_avoid = 0
-        self.ejection = Ejection()  # The evidence from failures and response times.
-        self.overload = Overload()  # The evidence from rejected calls.
+
+        # The evidence against the instance from failures and response times.
+        self.ejection = Ejection()
+
+        self.overload = Overload()  # The evidence against the instance from rejected calls.
 
         # The estimate of the response time (``latency``).
-        self.cost = 1.0  # A positive latency score, only comparable within the pool.
-        self.cost_unit = 1.0  # The cost of an average instance when `cost` was last set.
-        self.sampled_at_ns: int | None = None  # The latest sample, on `Latency`'s own clock.
-        self.abandoned_wait_ns = 0  # The sum for abandoned calls not yet counted as a failure.
-        self.failed_at_ns: int | None = None  # The first failure since the last response.
-        # It has failed twice, or was found broken, since its last response.
+
+        # A positive latency score, which is only comparable with other costs in the same pool.
+        self.cost = 1.0
+
+        # The cost of an average instance at the time when `cost` was last set.
+        self.cost_unit = 1.0
+
+        # The time of the latest sample, or None. `Latency` has its own clock for this time.
+        self.sampled_at_ns: int | None = None
+
+        # The total duration of the abandoned calls that have not counted as a failure yet.
+        self.abandoned_wait_ns = 0
+
+        # The time of the first failure since the last response, or None.
+        self.failed_at_ns: int | None = None
+
+        # Whether the instance has failed twice, or was found broken, since its last response.
         self.seems_down = False
 
         # The part of the traffic that the instance receives (``shares`` and ``pool``).
-        self.share = 1.0  # The fraction of its normal traffic that it receives, from 0 to 1.
-        self.why = ""  # The reason why the share is reduced, if it is.
-        self.is_ejected = False  # The share is 0 because the instance is failing or slow.
+
+        # The fraction of its normal traffic that the instance receives, from 0 to 1.
+        self.share = 1.0
+
+        self.why = ""  # The reason why the share is reduced, or "".
+        self.is_ejected = False  # Whether the share is 0 because the instance is failing or slow.
         # The start of the current or upcoming slow start, if any.
         self.joined_ns: int | None = None
-        self.load_weight = 1.0  # The registry derives it from load reports. 1 is normal.
+
+        # The weight that the registry derived from load reports, where 1 is normal.
+        self.load_weight = 1.0
 
         # The default policy (``least_response_time`` and ``working_set``).
-        self.is_withdrawn = False  # It has left or is unhealthy, but its group may still list it.
+
+        # Whether the instance has left or become unhealthy, but its group may still list it.
+        self.is_withdrawn = False
+
         self.used_ns = -inf  # The end of the latest call that the policy has been told about.
 
         # The reuse of HTTP connections (``waypost._client.calls``).

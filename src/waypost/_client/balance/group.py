@@ -21,20 +21,28 @@ from waypost._client.balance.policy import Policy, Rng
 from waypost._client.balance.shares import assign_shares
 from waypost.model import InstanceId
 
-SCANNED_MAX: Final = 64  # In a larger group, a retry considers only a random sample, to stay cheap.
-# Sampling makes the cost of retries and outlier detection independent of a large pool's size.
+# The maximum group size at which all instances are considered for a retry. In larger groups, only a
+# random sample is considered, which keeps retries cheap.
+SCANNED_MAX: Final = 64
+
+# The number of instances that are sampled for retries and outlier detection in large pools.
+# Sampling keeps the cost of these operations independent of the pool size.
 SAMPLE_SIZE: Final = 16
-_WORKING_RATE: Final = 0.05  # An instance works below this error rate. One failure stays below it.
+
+# The error rate below which an instance works. A single failure stays below this rate.
+_WORKING_RATE: Final = 0.05
 
 
 class Group:
     def __init__(self, policy: Policy, random: Rng) -> None:
         self.policy = policy
         self._random = random
-        # `Routing.set_policy` assigns a new policy here. A policy cannot pick until it has
-        # instances, so `update_shares` passes them to `next_policy` first, and only then makes it
-        # the `policy`.
+
+        # The policy that the group should use. `Routing.set_policy` assigns a new one here. A new
+        # policy cannot pick until it has instances. `update_shares` therefore passes the instances
+        # to `next_policy` first, and only then makes it the `policy`.
         self.next_policy = policy
+
         # The value of `endpoints` that was last ranked, and its ranking.
         self._cached_ranking: tuple[tuple[TrackedEndpoint, ...], Ranking] = (), Ranking(())
 
@@ -64,6 +72,7 @@ class Group:
         return due_ns
 
     def are_all_ejected_at(self, now_ns: int) -> bool:
+        """Return True if every instance has an ejection that lasts beyond ``now_ns``."""
         return all(_has_ejection_at(endpoint, now_ns) for endpoint in self.endpoints)
 
     def ranking(self) -> Ranking:
@@ -146,6 +155,7 @@ class Group:
         return self.policy.pick_among(available) if available else None
 
     def _retry_candidates(self) -> Sequence[TrackedEndpoint]:
+        """Return the candidate endpoints for a retry. In a large group, return a random sample."""
         endpoints = self.preferred
         n = len(endpoints)
         if n <= SCANNED_MAX:

@@ -28,8 +28,13 @@ from math import exp
 
 from waypost._client.balance.endpoint import TrackedEndpoint
 
-TAU_NS = 10_000_000_000  # The time constant of the samples' decay, as in Finagle and Linkerd.
-ALIKE = 2.0  # Estimates within this factor count as equal, because the difference is usually noise.
+# The time constant with which old latency samples decay. Finagle and Linkerd also use 10 s.
+TAU_NS = 10_000_000_000
+
+# Two latency estimates are treated as equal if they differ by at most this factor. Smaller
+# differences are usually measurement noise.
+ALIKE = 2.0
+
 SLOW_FACTOR = 2.0  # A response is normal if it takes up to this many times the pool's average.
 
 # The largest sample, which is also that of a failed call. Any instance can be slow once, so a
@@ -40,19 +45,20 @@ SLOWEST = 8.0
 # instance then receives calls again.
 PENALTY = 50.0
 
-# The weight of a response in the pool's moving average. TCP smooths round-trip times with the same.
+# The weight of each new response in the pool's moving average of response times. TCP uses the same
+# weight to smooth round-trip times.
 USUAL_STEP = 1 / 8
 
 # The most that the decay clock advances between two calls. The estimates would otherwise decay away
 # while the consumer is idle, and a quiet consumer would keep forgetting that an instance hangs.
 SILENCE_NS_MAX = 1_000_000_000
 
-# After this time, the decay clock's origin is reset and the costs are rescaled. They have grown by
-# a factor of exp(300), or about 1e130, so they cannot overflow a float.
+# How far the decay clock may advance before its origin is reset and the costs are rescaled. Costs
+# grow by a factor of exp(300), or about 1e130, in this time, so they cannot overflow a float.
 ORIGIN_AGE_MAX_NS = 300 * TAU_NS
 
-# Prevents an underflow. Costs are multiplied by the number of calls in flight, so a cost of 0 would
-# make a busy instance appear idle.
+# The lower bound for a cost, which prevents an underflow to 0. Costs are multiplied by the number
+# of calls in flight, so a cost of 0 would make a busy instance appear idle.
 COST_MIN = 1e-300
 
 
@@ -79,9 +85,12 @@ class Latency:
     def __init__(self, clock: Callable[[], int]) -> None:
         self._clock = clock
         self._endpoints: tuple[TrackedEndpoint, ...] = ()
-        self.last_contact_ns = clock()  # The end of the latest recorded call.
-        self._last_response_ns = self.last_contact_ns  # From any instance.
-        self._now_ns = 0  # The decay clock.
+        self.last_contact_ns = clock()  # The time at which the latest recorded call ended.
+
+        # The time at which any instance last responded.
+        self._last_response_ns = self.last_contact_ns
+
+        self._now_ns = 0  # The current time of the decay clock.
         self._origin_ns = 0  # The time of the decay clock at which the unit is 1.
         self._responses = 0  # The number of responses that `usual_ns` is based on.
         self.usual_ns = 0.0  # The pool's average response time, or 0 before the first response.

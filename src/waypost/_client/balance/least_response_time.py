@@ -40,9 +40,12 @@ class LeastResponseTime:
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._working_set = WorkingSet(random)
-        # A pick draws from these members of the working set. If their weights differ, `lottery` has
-        # repeated each member in proportion to its weight.
+
+        # The instances in the working set, which are called its members. A pick draws from this
+        # sequence. If the members' weights differ, `lottery` has repeated each member in proportion
+        # to its weight.
         self._tickets: Sequence[TrackedEndpoint] = ()
+
         # For each member, the instances outside the set that may take a call while it is busy.
         self._overflow: Mapping[TrackedEndpoint, Sequence[TrackedEndpoint]] = {}
         self.compared: tuple[TrackedEndpoint, ...] = ()  # The two candidates of the latest pick.

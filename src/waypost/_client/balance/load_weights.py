@@ -23,22 +23,40 @@ from waypost.model import InstanceId, LoadReport
 # It is short because stale weights would send all consumers to the same instances.
 REPORT_S: Final = 0.05
 
-LIGHTEST: Final = 0.003  # A slow instance must get a few calls, or its recovery stays unnoticed.
+# The minimum weight of an instance. A slow instance must still receive a few calls, so that its
+# recovery can be detected.
+LIGHTEST: Final = 0.003
+
 _NEARLY_NORMAL: Final = 0.9  # A weight of at least this is not published, and so counts as 1.
-_DECAY: Final = 0.95  # Per round, so that the totals reflect about the last 20 rounds.
+
+# The factor by which each round multiplies the load totals, so that they reflect about the last 20
+# rounds.
+_DECAY: Final = 0.95
 
 # How strongly slow responses and long request queues reduce a weight. The exponents were tuned with
 # benchmarks/balancing.
 _SPEED_EXPONENT: Final = 8
 _QUEUE_EXPONENT: Final = 1.5
 
-_ALIKE_S: Final = 0.003  # Added to response times, so that a millisecond makes no difference.
-# A failure or rejection counts as this many typical response times, or failing would look fast.
+# An offset that is added to response times before they are compared, so that differences of about a
+# millisecond do not affect the weights.
+_ALIKE_S: Final = 0.003
+
+# Each failure counts as this many typical response times. Without this penalty, an instance that
+# fails quickly would appear fast. Rejections are reported as failures too.
 _FAILURE: Final = 8
-_ROUNDS_OPEN: Final = 4  # A count of open requests lasts this long, to bridge a late report.
-# After this many rounds without a report, totals have decayed to almost zero, and are dropped.
+
+# The number of rounds for which a reported count of open requests stays valid, which bridges the
+# gap when the next report is late.
+_ROUNDS_OPEN: Final = 4
+
+# The number of rounds without a report after which an instance's data is discarded. Its load totals
+# have decayed to almost zero by that time.
 _ROUNDS_SILENT: Final = 200
-_PROCESSES_MAX: Final = 256  # Per instance. Entries accumulate as a server replaces its workers.
+
+# The maximum number of worker processes tracked per instance. Without a limit, entries would
+# accumulate as a server replaces its workers.
+_PROCESSES_MAX: Final = 256
 
 
 class _Sums:
@@ -47,7 +65,7 @@ class _Sums:
     ``completed``, ``failed`` and ``open_s`` are sums of the fields of ``LoadReport``.
     """
 
-    # This is no struct, whose slower assignments would make a round take 8% longer.
+    # This class is not a struct, whose slower assignments would make a round take 8% longer.
     __slots__ = (
         "by_process",
         "completed",
@@ -62,10 +80,12 @@ class _Sums:
         self.completed = 0.0
         self.failed = 0.0
         self.open_s = 0.0
-        self.open_requests = 0.0  # Of all processes, as of the latest round.
+        self.open_requests = 0.0  # The open requests of all processes, as of the latest round.
         self.round = 0  # The round in which the latest report arrived.
         self.registered_weight = 1.0
-        # The round and the open requests of the latest report, by process id.
+
+        # The latest report of each process, by process id: the round in which it arrived, and its
+        # count of open requests.
         self.by_process: dict[int, tuple[int, float]] = {}
 
     def failure_rate(self) -> float:

@@ -17,13 +17,15 @@ from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost.model import InstanceId, Record, is_pickable, is_resolvable
 
-POOL_SIZE_MIN: Final = 100  # A smaller pool postpones no changes, because it is cheap to rebuild.
+# The smallest pool that postpones changes. A smaller one is cheap enough to rebuild each time.
+POOL_SIZE_MIN: Final = 100
 
 # A pool needs this many instances of one kind for each change that it postpones. A zone that loses
 # an eighth of its instances still keeps all of its calls.
 _INSTANCES_PER_CHANGE: Final = 8
 
-_Kind = tuple[str, str, bool]  # The site, the version, and whether the zone is the consumer's.
+# An instance's site, its version, and whether it is in the consumer's zone.
+_Kind = tuple[str, str, bool]
 
 _Known = Mapping[InstanceId, TrackedEndpoint]
 
@@ -40,7 +42,7 @@ class PostponementBudget:
     def __init__(self, own_zone: str) -> None:
         self._own_zone = own_zone
         self._changes_left: dict[_Kind, int] = {}
-        self.is_enabled = False
+        self.is_enabled = False  # Whether the pool may postpone any change.
 
     def disable(self) -> None:
         self._changes_left = {}

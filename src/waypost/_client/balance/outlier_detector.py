@@ -33,7 +33,10 @@ class OutlierDetector:
     def __init__(self, routing: Routing, latency: Latency) -> None:
         self._routing = routing
         self._latency = latency
-        self._last_served_ns = LONG_AGO  # The latest success or client error on any instance.
+
+        # The time of the latest success or client error on any instance.
+        self._last_served_ns = LONG_AGO
+
         self.uses_affinity_keys = False
         self.callers_instance: CallersInstance | None = None
 

@@ -19,12 +19,14 @@ import msgspec
 
 from waypost._client.balance._averages import fmean, median, median_low
 
-# Ordered from the strongest evidence against an instance to the weakest.
+# The kinds of failure, from the strongest evidence against an instance to the weakest.
 Failure = Literal["unsent", "timeout", "error"]
 
 # The duration of a first ejection, close to Envoy's default of 30 s. It doubles with each repeat.
 EJECTED_NS: Final = 20_000_000_000
-EJECTED_NS_MAX: Final = 300_000_000_000  # Envoy's default.
+
+# The longest ejection, which matches Envoy's default of 300 s.
+EJECTED_NS_MAX: Final = 300_000_000_000
 
 # The ejection backoff is reset after this time without an ejection. It is longer than slow start,
 # so the instance must first prove that it can handle its full share of calls.
@@ -38,29 +40,35 @@ _STEP: Final = 1 / 32
 # only one call in a hundred uses the path.
 _LASTING_STEP: Final = 1 / 256
 
-# The minimum for an ejection. Two bad requests often reach the same instance before any other
-# instance has received one.
+# The minimum number of strikes for an ejection. Two bad requests often reach the same instance
+# before any other instance has received one.
 _STRIKES: Final = 3
 
-_STRIKE_UNSENT: Final = 1.5  # The request cannot be at fault, so two such failures are enough.
-# For a call that overlaps the previous failure, because one glitch may have caused both.
+# The strikes for a failure before sending. The request cannot be at fault, so two are enough.
+_STRIKE_UNSENT: Final = 1.5
+
+# The strikes for a call that overlaps the previous failure, as one glitch may have caused both.
 _STRIKE_OVERLAPPING: Final = 0.5
 
-# An instance is ejected if its consecutive failures are less probable than this, given the failure
-# rate of the others. The test runs after every failure, so the value must be small to avoid false
-# positives.
+# The significance level for ejecting an instance after consecutive failures. The pool computes the
+# probability of the failure streak from the failure rate of the other instances. If the probability
+# is below this value, the instance is ejected. The test runs after every failure, so the value must
+# be small to avoid false positives.
 UNLIKELY: Final = 1e-6
 
-# The lowest failure rate for an ejection, so that occasional errors cause none.
+# The minimum failure rate at which an instance can be ejected for failing too often. The threshold
+# prevents occasional errors from causing an ejection.
 FAILING: Final = 0.2
-_ASSUMED_ERROR_RATE: Final = FAILING  # For other instances, before any call to them is recorded.
+
+# The error rate that is assumed for other instances before any call to them has been recorded.
+_ASSUMED_ERROR_RATE: Final = FAILING
 
 # An outlier's failure rate or latency exceeds the median by this factor, which is well beyond the
 # normal variation between instances.
 _TIMES_WORSE: Final = 5
 
-# An outlier's latency also exceeds the median by this much, or jitter in a very fast service would
-# cause ejections.
+# The minimum amount by which an outlier's latency must exceed the median. The minimum prevents
+# jitter in a very fast service from causing ejections.
 _SLOWER_NS: Final = 50_000_000
 
 # An outlier is slower by this many of its own standard deviations, on a log scale. If response
@@ -68,10 +76,11 @@ _SLOWER_NS: Final = 50_000_000
 # instance. Higher values delay the ejections in benchmarks/balancing.
 _OWN_SPREADS: Final = 2.0
 
-_USUAL_SPREADS: Final = 1.5  # It is also slower by this many standard deviations of the others.
+# By how many of the other instances' standard deviations an outlier must also be slower.
+_USUAL_SPREADS: Final = 1.5
 
-# A latency sample averages this many responses, so that one slow response does not look slow
-# overall.
+# The number of responses that are averaged into one latency sample. Averaging keeps a single slow
+# response from making the instance appear slow.
 RESPONSES_JUDGED: Final = 8
 
 
@@ -83,26 +92,28 @@ def kind_of_sent_failure(elapsed_ns: int, timeout_ns: float) -> Failure:
 class Ejection(msgspec.Struct, gc=False, eq=False):
     """The evidence against one instance, and its latest ejection. Times are on the pool's clock."""
 
-    strikes: float = 0.0
+    strikes: float = 0.0  # The evidence from consecutive failures that the instance is broken.
     last_failure_ns: int = 0
     failure_rate: float = 0.0  # The moving average of the fraction of calls that fail.
-    lasting_failure_rate: float = 0.0  # The same average over a longer period.
+
+    # The moving average of the failure rate over a longer period.
+    lasting_failure_rate: float = 0.0
+
     calls: int = 0  # The number of calls that the failure rates are based on.
 
-    # The current latency sample.
-    responses: int = 0
-    log_sum: float = 0.0  # The sum of the logarithms of the response times.
-    log_squares: float = 0.0  # The sum of the squares of those logarithms.
+    responses: int = 0  # The number of responses in the current latency sample.
+    log_sum: float = 0.0  # The sum of the logarithms of the sample's response times.
+    log_squares: float = 0.0  # The sum of the squares of the logarithms.
     last_ns: int = 0  # The latest response time.
 
-    # The last complete sample.
-    typical_ns: float = 0.0  # The geometric mean response time.
-    spread: float = 0.0  # The standard deviation of the logarithms.
-    is_slow: bool = False  # It was much slower than the samples of other instances.
+    typical_ns: float = 0.0  # The geometric mean response time of the last complete sample.
+    spread: float = 0.0  # The standard deviation of the logarithms in the last complete sample.
 
-    # The latest ejection.
-    ejected_ns: int = 0  # Its duration, or 0 if there was none.
-    returns_ns: int = 0  # The time at which it ends.
+    # Whether the last complete sample was much slower than those of other instances.
+    is_slow: bool = False
+
+    ejected_ns: int = 0  # The duration of the latest ejection, or 0.
+    returns_ns: int = 0  # The time at which the latest ejection ends.
     why: str = ""
 
     def note_latency(self, elapsed_ns: int) -> bool:

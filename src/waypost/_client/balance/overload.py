@@ -23,7 +23,8 @@ _STEP: Final = 1 / 8
 # single rejection has no effect.
 _HALVING_RATE: Final = 0.13
 
-_HALVINGS_MAX: Final = 6  # The remaining 1/64 of a share reveals when the instance has recovered.
+# How often a share can be halved. The remaining 1/64 reveals when the instance has recovered.
+_HALVINGS_MAX: Final = 6
 
 # An accepted call lowers the rejection rate to at most this. Otherwise, an instance with a tiny
 # share would take hundreds of calls to recover.
@@ -33,25 +34,26 @@ _RECOVERING_RATE: Final = 0.5
 # expires so that a consumer that makes few calls can notice a recovery.
 _HOLD_NS: Final = 500_000_000
 
-_HOLD_NS_MAX: Final = 20_000_000_000  # Equals the duration of a first ejection.
+# The longest time for which a share stays reduced. It equals the duration of a first ejection.
+_HOLD_NS_MAX: Final = 20_000_000_000
 
-# The consecutive rejections from which an instance may be considered broken. `outliers` requires
-# the same number of consecutive failures for an ejection.
+# The number of consecutive rejections from which an instance may be considered broken. `outliers`
+# requires the same number of consecutive failures for an ejection.
 _BROKEN_REJECTIONS: Final = 3
 
-# A broken instance must also have rejected every call for this long. One that is only busy, or that
-# has a rate limit per second, accepts some calls in this time.
+# How long an instance must also have rejected every call to be considered broken. An instance that
+# is only busy, or that has a rate limit per second, accepts some calls in this time.
 _BROKEN_NS: Final = 2_000_000_000
 
 
 class Overload(msgspec.Struct, gc=False, eq=False):
     """The calls that one instance has rejected. Times are on the pool's clock."""
 
-    rejections: int = 0  # In a row.
-    began_ns: int = 0  # The time of the first of those rejections.
+    rejections: int = 0  # The number of consecutive rejections.
+    began_ns: int = 0  # The time of the first of the consecutive rejections.
     accepted_ns: int = 0  # The time of the latest call that was served.
     rate: float = 0.0  # The moving average of the fraction of calls that are rejected.
-    until_ns: int = 0  # Until then, the rejections can reduce the share.
+    until_ns: int = 0  # The time until which the rejections can reduce the share.
 
     def note_rejection(self, now_ns: int) -> None:
         if not self.rejections:

@@ -17,17 +17,19 @@ from waypost._client.balance.shares import lottery
 from waypost.errors import Invalid
 from waypost.model import Instance, InstanceId
 
-Rng = Callable[[], float]  # Returns a uniform random number in [0, 1), like `random.random`.
+# A function that returns a uniform random number in [0, 1), such as `random.random`.
+Rng = Callable[[], float]
 
 # The minimum length of a schedule whose weights have to be rounded. It keeps each instance's
 # rounding error below 0.4% of the total traffic.
 SLOTS_MIN = 256
 
-# A slot takes about a microsecond to compute, so the limit keeps rebuilding a schedule fast. Very
-# large pools may still use up to two slots per instance.
+# The maximum length of a schedule. Very large pools may use up to two slots per instance. Each slot
+# takes about a microsecond to compute, so the limit keeps rebuilding the schedule fast.
 SLOTS_MAX = 16_384
 
-# The desired slots for the lowest weight, which limit its rounding error to an eighth of its share.
+# The desired number of slots for the instance with the lowest weight. This limits the rounding
+# error of that instance to one eighth of its share.
 SLOTS_OF_LIGHTEST = 8
 
 
@@ -38,7 +40,8 @@ class Policy(Protocol):
     must return one of the old or the new instances.
     """
 
-    uses_weights: ClassVar[bool]  # Whether it multiplies the shares by the effective weights.
+    # Whether the policy multiplies the shares by the effective weights.
+    uses_weights: ClassVar[bool]
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Set the endpoints to pick from, which are non-empty and sorted by id.
@@ -109,7 +112,9 @@ class Weighted:
 
     def __init__(self, random: Rng) -> None:
         self._random = random
-        self._slot_counts: dict[TrackedEndpoint, int] = {}  # In the current schedule.
+
+        # The number of slots that each endpoint has in the current schedule.
+        self._slot_counts: dict[TrackedEndpoint, int] = {}
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
         """Compute a new schedule, unless instances and weights are unchanged."""
@@ -238,6 +243,7 @@ class RoundRobin:
         self._last: TrackedEndpoint | None = None
 
     def replace(self, endpoints: tuple[TrackedEndpoint, ...]) -> None:
+        """Set the endpoints, and continue the rotation after the last pick."""
         shares = [endpoint.share for endpoint in endpoints]
         if min(shares) < max(shares):
             # Some instances get fewer calls, as during slow start. That needs a weighted schedule,

@@ -38,9 +38,11 @@ from waypost._client.balance.shares import LONG_AGO, NEVER, SLOW_START_NS
 from waypost.errors import NoInstance
 from waypost.model import InstanceId, Record, ServiceName, is_pickable
 
-# Load weights expire without an update from the registry, or they could skew traffic indefinitely.
+# How long load weights stay valid without an update from the registry. The expiry prevents outdated
+# weights from skewing traffic indefinitely.
 WEIGHTS_LAST_NS = 30_000_000_000
-FAST_CALL_S = 0.03  # A shorter call counts as fast.
+
+FAST_CALL_S = 0.03  # The duration below which a call counts as fast.
 
 # After a fast success, callers skip recording an instance's further fast successes for this long.
 # They would barely change the latency estimates, and skipping them reduces the overhead per call.
@@ -54,7 +56,8 @@ _NEGLIGIBLE_ERROR_RATE = 0.001
 # tuned with benchmarks/balancing.
 _WEIGHT_FLOOR = 0.3
 
-_WEIGHT_FLOOR_NS = 5_000_000_000  # One consumer among many sees only occasional rejections.
+# How long `_WEIGHT_FLOOR` applies. One consumer among many sees only occasional rejections.
+_WEIGHT_FLOOR_NS = 5_000_000_000
 
 # The minimum time between two updates of the shares for overload, per instance in the pool. An
 # update takes about a microsecond per instance, so a flood of rejections costs little CPU time.
@@ -65,7 +68,7 @@ _UPDATE_PAUSE_NS = 100_000
 # protects a quiet consumer for long, and barely shifts the load of a busy one.
 _CALLS_TO_AVOID_PER_FAILURE = 8
 
-_CALLS_TO_AVOID_MAX = 32
+_CALLS_TO_AVOID_MAX = 32  # The most calls to steer away, however often the instance has failed.
 
 
 class ServicePool:
@@ -106,7 +109,9 @@ class ServicePool:
         self._random = random
         self.service = service
         self.policy: PolicyName | PolicyFunction = policy
-        self._allows_panic = panic  # Use critical instances if more than half of all are critical.
+
+        # Whether to use critical instances anyway if more than half of all are critical.
+        self._allows_panic = panic
 
         self._routing = Routing(policy, zone, random)
         self._latency = Latency(clock)
@@ -119,7 +124,9 @@ class ServicePool:
         self._shares_updated_ns = 0
         self._shares_due_ns = NEVER
         self._weights_expire_ns = NEVER
-        self._weight_floor_until_ns = LONG_AGO  # Until then, `weigh` applies `_WEIGHT_FLOOR`.
+
+        # The time until which `weigh` raises lower load weights to `_WEIGHT_FLOOR`.
+        self._weight_floor_until_ns = LONG_AGO
 
         self._known: dict[InstanceId, TrackedEndpoint] = {}
         self.endpoints: tuple[TrackedEndpoint, ...] = ()

@@ -38,18 +38,27 @@ FailureKind = Literal[
 ]
 UNSENT_KINDS: Final = ("refused", "unsent")
 
-UNREACHED_MAX: Final = 10  # Instances that one call fails to reach. These attempts add no load.
-RECENT_S: Final = 10.0  # How long the loss of the last instance may be a restart, not an outage.
-POLL_S: Final = 0.1  # How often a waiting call looks for an instance. A restart takes much longer.
+# The most instances that a call may fail to reach. These attempts add no load to the service.
+UNREACHED_MAX: Final = 10
+
+# How long the loss of the last instance may still be a restart, instead of an outage.
+RECENT_S: Final = 10.0
+
+# How often a waiting call looks for an instance. The time is short compared with a restart.
+POLL_S: Final = 0.1
+
 # The shortest attempt or wait. Client libraries reject a timeout of 0, or do not block at all.
 SHORTEST_S: Final = 0.001
-_PUSHBACK_S_MAX: Final = 10.0  # For a call without a timeout. An error is better than a long pause.
+
+# The longest pushback for a call without a timeout. An error is better than a long pause.
+_PUSHBACK_S_MAX: Final = 10.0
+
 # Status 500, which an unhandled exception causes, and the gRPC codes that correspond to it.
 _INTERNAL_ERRORS: Final = frozenset(("500", "DATA_LOSS", "INTERNAL", "UNKNOWN"))
 
-# A call then gives up on the version. The first error may come from a broken instance. After the
-# second, the request is probably at fault, and each service in a chain of calls would multiply any
-# further attempts.
+# The number of internal errors after which a call gives up on a version. The first may come from a
+# broken instance. After the second, the request is probably at fault, and each service in a chain
+# of calls would multiply any further attempts.
 _INTERNAL_ERRORS_PER_VERSION: Final = 2
 
 
@@ -57,17 +66,24 @@ class Failure(msgspec.Struct, frozen=True):
     kind: FailureKind
     instance_id: InstanceId
     version: str = ""
-    status: str = ""  # Such as "503" or "INTERNAL", or "" if there was no response.
-    retry_at_s: float | None = None  # When the server invites a retry. Infinity forbids one.
+
+    # The status of the response, such as "503" or "INTERNAL", or "" if there was none.
+    status: str = ""
+
+    # The time from which the server invites a retry. It is infinite to forbid a retry.
+    retry_at_s: float | None = None
 
 
 class CallState(msgspec.Struct, kw_only=True):
     """The limits and the history of one call."""
 
     is_idempotent: bool
-    has_key: bool  # An affinity key, which should stay on one instance.
+    has_key: bool  # Whether the call has an affinity key, which should stay on one instance.
     max_attempts: int
-    is_max_attempts_explicit: bool = False  # If so, `max_attempts` also applies to internal errors.
+
+    # Whether the user has set `max_attempts`, which then also applies to internal errors.
+    is_max_attempts_explicit: bool = False
+
     # How long the call may wait for the next instance (rule 4). With 0, it never waits.
     wait_s: float
     ends_at_s: float = inf  # When the caller's timeout or the deadline expires.
@@ -80,10 +96,15 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
     """The state of a service, as one call sees it."""
 
     instance_ids: Collection[InstanceId]  # The instances that can get calls.
-    has_untried: bool  # Whether the call may try one of them that it has not tried yet.
+
+    # Whether `instance_ids` has an instance that the call has not tried yet, and may try.
+    has_untried: bool
+
     has_budget: bool  # Whether the retry budget allows a retry of the latest attempt.
     emptied_at_s: float  # When the service last lost its only instance.
-    # The process's first wait for an instance since its latest success, or infinity if it had none.
+
+    # The time at which the process first waited for an instance after its latest success. It is
+    # infinite if no call has waited since then.
     first_wait_at_s: float
 
 

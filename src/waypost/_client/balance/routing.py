@@ -174,7 +174,9 @@ class RolloutTrust:
         self._canary: str | None = None
         self._can_report = True  # Whether the rollout learns the outcomes of this pool's calls.
         self._failing_seconds_left = 0
-        self._next_second_ns = 0  # From then on, a failure of the canary uses up another second.
+
+        # The time from which a failure of the canary uses up another second.
+        self._next_second_ns = 0
 
     @property
     def is_trusted(self) -> bool:
@@ -299,9 +301,15 @@ class Routing:
         self._common = self._new_group()
         # The instances of each eligible version, if there is a rule.
         self.groups: dict[str, Group] = {}
-        self._next_groups: dict[str, Group] = self.groups  # Prepared by `replace` for `publish`.
-        self.versions: Versions | None = None  # None if no eligible version has a share.
-        self._lower_tiers: list[list[Group]] = []  # A retry may use these after the best tier.
+
+        # The groups that `replace` has prepared for the next `publish`.
+        self._next_groups: dict[str, Group] = self.groups
+
+        # The object that chooses each call's version, or None if no eligible version has a share.
+        self.versions: Versions | None = None
+
+        # The tiers that a retry may use after the best one.
+        self._lower_tiers: list[list[Group]] = []
 
         # The instances that the attempts of a call can reach.
         self.serving: tuple[TrackedEndpoint, ...] = ()

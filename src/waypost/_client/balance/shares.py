@@ -16,20 +16,30 @@ from waypost._client.balance.endpoint import TrackedEndpoint
 
 # A new instance ramps up to its full share in this time, so that it can warm up its caches.
 SLOW_START_NS: Final = 10_000_000_000
-_SLOW_START_STEPS: Final = 10  # Few, because each step rebuilds the policy's lookup table.
+
+# The number of steps in which a new instance's traffic share is increased. Each step rebuilds the
+# policy's lookup table, so the number is kept small.
+_SLOW_START_STEPS: Final = 10
 
 # The factor by which zone preference may raise the load of an instance. Envoy's default is 1.4.
 # With 1.5, a zone of two instances sends no calls elsewhere if the other zones have three instances
 # each.
 _OVERPROVISIONING: Final = 1.5
 
-# The size of the table that `lottery` builds.
-_TICKETS_MIN: Final = 256  # Limits the error from rounding.
-_TICKETS_PER_INSTANCE: Final = 4  # Keeps that error small in a large pool too.
-_TICKETS_MAX: Final = 16_384  # Larger tables cause more cache misses.
+# The minimum size of the table that `lottery` builds, which limits the error from rounding.
+_TICKETS_MIN: Final = 256
+
+# The size of `lottery`'s table per instance, so that the rounding error also stays small in a large
+# pool.
+_TICKETS_PER_INSTANCE: Final = 4
+
+# The maximum size of the table that `lottery` builds. Larger tables cause more cache misses.
+_TICKETS_MAX: Final = 16_384
 
 NEVER: Final = 1 << 63  # A time that the nanosecond clock never reaches.
-LONG_AGO: Final = -NEVER  # Before every reading of that clock, for an event that has not happened.
+
+# A time before every reading of the nanosecond clock, for an event that has not happened yet.
+LONG_AGO: Final = -NEVER
 
 
 def assign_shares(

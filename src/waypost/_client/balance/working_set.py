@@ -35,8 +35,8 @@ from waypost._client.balance.policy import Rng
 # benchmarks/balancing.
 _SIZE_PER_CALL: Final = 32
 
-# The size limit is `IDLE_MEMBERS_MAX + 2 * calls_in_flight`. Each member needs an open connection,
-# and clients limit the number of their connection pools.
+# The fixed part of the size limit, which is `IDLE_MEMBERS_MAX + 2 * calls_in_flight`. Each member
+# needs an open connection, and clients limit the number of their connection pools.
 IDLE_MEMBERS_MAX: Final = 96
 
 # How long an idle connection is assumed to stay usable. uvicorn and Node.js close it after 5 s.
@@ -50,11 +50,18 @@ _REUSE_NS: Final = 600_000_000
 # link, TCP's handshake doubles the time. Chance makes about one call in five this slow.
 _DELAY_FACTOR: Final = 1.5
 
-SIZE_MIN: Final = 3  # If one member is slow, two remain to share the calls.
-_OVERFLOW_MAX: Final = IDLE_MEMBERS_MAX  # Per bucket, the instances that stand in for busy members.
+# The smallest working set. If one member is slow, two remain to share the calls.
+SIZE_MIN: Final = 3
+
+# The most instances of a bucket that may stand in for its busy members.
+_OVERFLOW_MAX: Final = IDLE_MEMBERS_MAX
+
 # The calls between two resizes, over which their rate is measured. Fewer would be mostly noise.
 _RESIZE_CALLS: Final = 16
-_ROTATION_CALLS: Final = 96  # The fewest calls between rotations, so that 1% open a connection.
+
+# The fewest calls between two rotations, so that 1% of the calls open a connection.
+_ROTATION_CALLS: Final = 96
+
 # The shortest time between rotations, which limits the unused connections that they leave.
 _ROTATION_NS: Final = 1_000_000_000
 # How long an instance counts as new. An operator who adds one watches it for about this long.
@@ -64,7 +71,8 @@ _NEW_NS: Final = 60_000_000_000
 # value is low because the load weight of a healthy instance also fluctuates.
 _OVERLOADED_WEIGHT: Final = 0.1
 
-_BucketKey = tuple[float, bool]  # The effective weight (`share * weight`), and whether it is new.
+# An instance's effective weight, which is `share * weight`, and whether the instance is new.
+_BucketKey = tuple[float, bool]
 
 
 class Handshakes:
@@ -75,9 +83,10 @@ class Handshakes:
     """
 
     def __init__(self) -> None:
-        # The average for calls that reused a connection, or 0 if none has.
+        # The average duration of a call that reused a connection, or 0 before the first one.
         self._reusing_call_ns = 0.0
-        # Of the calls that had to connect, those that took much longer.
+
+        # The fraction of the calls that took much longer, among those that had to connect.
         self._delayed_fraction = 0.0
 
     @property
@@ -128,8 +137,9 @@ def blend(average: float, value: float) -> float:
 
 class Selection(NamedTuple):
     weights: dict[TrackedEndpoint, float]  # The relative amount of calls for each member.
+
     # For each member, the instances outside the set that may take a call while it is busy. A call
-    # to a busy member needs a new connection anyway.
+    # to a busy member needs a new connection anyway, so the policy may pick one of these.
     overflow: dict[TrackedEndpoint, Sequence[TrackedEndpoint]]
 
 
@@ -143,14 +153,17 @@ class WorkingSet:
     def __init__(self, random: Rng) -> None:
         self._random = random
         self._order: list[TrackedEndpoint] = []
-        # Each is ordered like `_order`.
+
+        # The instances of each bucket, in the same order as in `_order`.
         self._buckets: dict[_BucketKey, list[TrackedEndpoint]] = {}
-        self._new_until_ns: dict[TrackedEndpoint, int] = {}  # Has only the instances that are new.
+
+        # The instances that count as new, and the time until which they do.
+        self._new_until_ns: dict[TrackedEndpoint, int] = {}
 
         self._is_formed = False
         self._size = inf  # The number of members that the set should have. Infinity includes all.
         self._resized_ns = 0
-        self.calls = 0  # Since the last resize. The policy counts them.
+        self.calls = 0  # The number of calls since the last resize. The policy counts them.
         self._rotated_ns = 0
         self._calls_since_rotation = 0
 

@@ -34,10 +34,14 @@ _safe_logger = SafeLogger("waypost.access")
 # ignores an inherited level, because many programs set the root logger to INFO.
 logger: Final = _safe_logger.logger
 
-stderr_format = ""  # "text" or "json", or "" if only the logger gets the lines.
+# The form of the lines on stderr, "text" or "json", or "" if only the logger gets them.
+stderr_format = ""
 
-QUEUED_MAX: Final = 10_000  # Lines that wait for a slow reader. They take about 10 MB.
-_PATH_CHARS_MAX: Final = 500  # Keeps a line short enough for one atomic write.
+QUEUED_MAX: Final = 10_000  # The most lines that wait for a slow reader. They take about 10 MB.
+
+# The maximum length of a path. It keeps a line short enough for one atomic write.
+_PATH_CHARS_MAX: Final = 500
+
 _EXIT_S: Final = 1.0  # How long the end of the process waits for the remaining lines.
 _STDERR: Final = 2
 
@@ -122,10 +126,13 @@ class AccessEntry:
         self._time_s = time()
         self._began_s = monotonic()
         self._attempts: list[LoggedAttempt] = []
-        # How many of the call and its open body have yet to end. 0 queues the line.
+
+        # How many of the call and its open body have yet to end. At 0, the line is queued.
         self._holders = 1
-        # If set, the status ignores attempts that failed to connect.
+
+        # Whether the line's status ignores the attempts that failed to connect.
         self._prefers_response = False
+
         self.success = "OK"  # The current attempt's outcome if nothing goes wrong, such as "200".
 
     def begin(self, instance: Instance) -> None:

@@ -28,7 +28,7 @@ from waypost._client.calls.request import (
 from waypost._client.calls.settings import EffectiveSettings
 from waypost._client.consumer.service import caller_key
 
-# A library may report a timeout after this part of it, because some timers fire slightly early.
+# The part of a timeout after which a library may report it. Some timers fire slightly early.
 TIMER_ACCURACY: Final = 0.95
 
 
@@ -52,18 +52,29 @@ def _has_cause(error: object, matches: Callable[[BaseException], bool], depth: i
 
 class CallAdapter[R](ABC):
     method: str
-    settings: EffectiveSettings  # `BalancedCall` assigns this attribute and `method`.
+
+    # The call's settings. `BalancedCall` assigns this attribute and `method`.
+    settings: EffectiveSettings
 
     # The defaults for the attributes that a subclass may override
 
     # The response's attribute with the HTTP status. Without one, every response is a success.
     status_field = ""
-    needs_tls = False  # The caller requires TLS, even from instances that do not declare it.
+
+    # Whether the caller requires TLS, even from instances that do not declare it.
+    needs_tls = False
+
     is_grpc = False
-    is_timed = True  # The duration of an attempt is a latency, which is not true of a gRPC stream.
+
+    # Whether the duration of an attempt is a latency, which is not true of a gRPC stream.
+    is_timed = True
+
     # The caller's own timeout for one read, which can be shorter than that of the call.
     read_timeout_s: float | None = None
-    key: AffinityKey | None = None  # Calls with the same key go to the same instance.
+
+    # The affinity key. Calls with the same key go to the same instance.
+    key: AffinityKey | None = None
+
     # The web page that the next attempt loads a file for, or None for an ordinary call. Only the
     # proxy sets this, so that a rollout can count failed page loads instead of requests.
     page_part: PagePart | None = None

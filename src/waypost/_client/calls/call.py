@@ -56,11 +56,14 @@ from waypost._client.consumer.service import StartedCall
 from waypost.errors import NoInstance
 from waypost.model import Instance, InstanceId
 
-# Another instance would not improve on these outcomes, so they are never retried.
+# The outcomes that another instance would not improve on, so they are never retried.
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
+
 # The connect timeout if there are other instances. TCP retransmits a lost SYN within this time.
 CONNECT_S: Final = 2.0
-_CONNECT_S_MIN: Final = 0.5  # For a short call. It allows a TLS handshake between regions.
+
+# The shortest connect timeout, for a short call. It allows a TLS handshake between regions.
+_CONNECT_S_MIN: Final = 0.5
 
 
 class BalancedCall[R](CallAdapter[R]):
@@ -91,17 +94,24 @@ class BalancedCall[R](CallAdapter[R]):
 
     # The initial state of a call, which is here so that ``__init__`` need not assign it
 
-    # For `finish`. It is cleared once an instance has served the call, or the caller ends the call
-    # for its own reasons.
+    # Whether `finish` counts the call as failed. This becomes False once an instance has served the
+    # call, or the caller ends it for its own reasons.
     counts_as_failed = True
 
     needs_finish = True
     tried: tuple[str, ...] = ()  # The instance id of each attempt so far.
-    _long_poll_until_s = 0.0  # Until then, it may be a long poll. 0 if the request has no deadline.
+
+    # The time until which the call may be a long poll, or 0 if the request states no deadline.
+    _long_poll_until_s = 0.0
+
     _next_attempt: NextAttempt | None = None
-    _recorder: CallRecorder | None = None  # None unless a report or an access log entry is wanted.
-    # The caller gets this if no further attempt succeeds.
+
+    # The call's report and access log entry, or None if nobody has asked for either.
+    _recorder: CallRecorder | None = None
+
+    # The response or the error that the caller gets if no further attempt succeeds.
     kept_result: R | BaseException | None = None
+
     # Whether `kept_result` is an instance's response. With gRPC, an exception carries that.
     _has_kept_response = False
 

@@ -44,20 +44,23 @@ from waypost.model import Instance
 # idle client never closes connections, so the guarantee can push the process over its limit.
 _GUARANTEED_FRACTION: Final = 0.25
 
-# The minimum time between scans for unused pools, which run on the request path.
+# The minimum time between scans for unused connection pools. Scans run on the request path, so the
+# interval keeps them from slowing down every call.
 SWEEP_S: Final = 1.0
 
 # How long an unused pool stays open. A consumer calls only a working set of a large service, and
 # replaces up to one of its instances per second. Each replacement leaves an unused pool behind.
 UNUSED_S: Final = 20.0
 
-POOLS_MIN: Final = 4  # A service keeps these despite all limits, so that rare calls find a pool.
+# The number of pools that a service keeps despite all limits, so that rare calls find one.
+POOLS_MIN: Final = 4
 
 # A service keeps at most `POOLS_BASE + 2 * calls in flight` pools. That is more than a working set,
 # so the pools of its instances stay open.
 POOLS_BASE: Final = 128
 
-_CONNECTIONS_MAX: Final = 10  # The most that a pool is assumed to keep, as in requests by default.
+# The most connections that a pool is assumed to keep, which is the default of requests.
+_CONNECTIONS_MAX: Final = 10
 
 
 def connections_max() -> int:
@@ -92,8 +95,8 @@ class ConnectionBudget:
 
 _process_budget: Final = ConnectionBudget()
 
-# The endpoint, name, port, needs_tls and server_name passed to `of`. It is a plain tuple because
-# every request builds one, and it is only used as a key.
+# What a call connects to: the endpoint, name, port, needs_tls and server_name passed to `of`. It is
+# a plain tuple because every request builds one, and it is only used as a key.
 _Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
 
 
@@ -106,7 +109,9 @@ class _Entry[P]:
         self.target = target
         self.destination = destination
         self.used_s = monotonic()
-        self.connections = 1  # Estimated from the most calls that its instance had at once.
+
+        # An estimate of the pool's size, from the most calls that its instance had at once.
+        self.connections = 1
 
 
 class _ServicePools[P]:
@@ -162,7 +167,7 @@ class InstancePools[P]:
 
         self._lock = threading.Lock()
         self._next_sweep_s = 0.0
-        self._has_grown = False  # A pool was added since the limits were last applied.
+        self._has_grown = False  # Whether a pool was added since the limits were last applied.
         # A client that is garbage collected must no longer count toward the process's limit.
         weakref.finalize(self, _process_budget.remove, id(self))
 

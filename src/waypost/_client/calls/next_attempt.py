@@ -52,7 +52,10 @@ class NextAttempt:
         self._tried_ports: dict[TrackedEndpoint, int] = {}
         # The latest attempt, or None if that attempt has not reached its instance.
         self._sent_attempt: StartedCall | None = None
-        self._has_retried_status = False  # Such as 503.
+
+        # Whether the call has already made a retry after a status such as 503.
+        self._has_retried_status = False
+
         self._wait_began_s: float | None = None
 
     def add(self, started: StartedCall, failure: Failure) -> None:

@@ -112,7 +112,8 @@ class OpenBody:
         self._status = status
         self._report = report
         self._is_already_recorded = outcome is None
-        # It is ignored for an attempt that is already recorded.
+
+        # The ending if the body ends normally. It is ignored for an already recorded attempt.
         self._normal_ending: _Ending = outcome or "abandoned"
 
         self._request = request
@@ -121,12 +122,15 @@ class OpenBody:
         if entry is not None:
             entry.hold()
 
-        # Until the attempt ends. `pop` is atomic, so only one thread ends it.
+        # The attempt until it ends. `pop` is atomic, so only one thread can end it.
         self._open = [started]
 
         self._began_ns = started.began_ns
         self._headers_ns = monotonic_ns() - started.began_ns
-        self._waited_ns = self._headers_ns  # Excludes the caller's pauses between reads.
+
+        # The time spent waiting for the instance, without the caller's pauses between reads.
+        self._waited_ns = self._headers_ns
+
         if outcome == "success":  # Let the traffic report count a long stream before it ends.
             started.service.traffic.open_stream(started, self._headers_ns)
 
@@ -292,7 +296,9 @@ class Frames:
         self.close_code: int | None = None
         self.has_unanswered_ping = False
         self._head = b""
-        self._bytes_to_skip = 0  # The rest of the current payload.
+
+        # The number of bytes of the current payload that have yet to arrive.
+        self._bytes_to_skip = 0
 
     def feed(self, data: bytes) -> None:
         """Read the next bytes, up to the first close frame."""

@@ -71,8 +71,9 @@ class CallReport(msgspec.Struct):
         return "\n".join([*lines, f"  settings: {', '.join(settings)}"])
 
 
-# They receive the report of every call in this process.
+# Callbacks that receive the report of every call in this process.
 observers: Final[list[Callable[[CallReport], None]]] = []
+
 # The reports of each `explain` block that the current thread or task is inside.
 collected: Final[ContextVar[tuple[list[CallReport], ...]]] = ContextVar("explain", default=())
 
@@ -106,8 +107,10 @@ class CallRecorder:
     """Passes the events of one call to its report and its access log entry."""
 
     def __init__(self, report: CallReport | None, entry: AccessEntry | None) -> None:
-        self.report = report  # None if nobody would receive it.
-        self.entry = entry  # None if the access log is off.
+        # The report for observers and the debug log, or None if nobody would receive it.
+        self.report = report
+
+        self.entry = entry  # The entry for the access log, or None if that log is off.
 
     def note_failed_pick(self, service: LiveService, error_name: str) -> None:
         if self.report is not None:

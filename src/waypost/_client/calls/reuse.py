@@ -27,7 +27,7 @@ from typing import Final
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.calls import any_loop
 
-_MARGIN_S: Final = 0.25  # Allows for a round trip.
+_MARGIN_S: Final = 0.25  # The time that is allowed for a round trip.
 
 # How long after a response a connection is safe from the server's keep-alive timeout. gunicorn's 2
 # seconds are the shortest common timeout.
@@ -39,7 +39,8 @@ FRESH_S: Final = 2 - _MARGIN_S
 # after which the OpenAI SDK stops waiting for the end of a stream, or no watch would finish.
 WATCH_S: Final = 0.05
 
-_POLL_S: Final = 0.005  # For a watched connection. It is small compared to `WATCH_S`.
+# The interval at which a watched connection is checked. It is small compared to `WATCH_S`.
+_POLL_S: Final = 0.005
 
 # How long to close the connections of an instance before it is watched again. The verdict expires
 # because an idle timeout or a restart also closes a connection.

@@ -20,7 +20,8 @@ from waypost._client.calls import any_loop
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost.errors import WaypostError
 
-# A failed lookup is cached, or every call to an unknown name would block on a new lookup.
+# How long to cache a failed service lookup. Without caching, every call to an unknown name would
+# block on a new lookup.
 LOOKUP_LASTS_S: Final = 5.0
 
 
@@ -35,15 +36,27 @@ def resolves_in_dns(host: str) -> bool:
 class Route:
     def __init__(self, service: LiveService) -> None:
         self.service = service
-        self.has_had_instances = False  # If so, the name is certainly a service.
+
+        # Whether a lookup has ever found instances, which proves that the name is a service.
+        self.has_had_instances = False
+
         # The pool's endpoints, and the ids of those that do not declare TLS.
         self._without_tls: tuple[tuple[TrackedEndpoint, ...], frozenset[str]] = (), frozenset()
-        self.is_in_dns = False  # DNS is asked only if the service has no instances.
+
+        # Whether the service name also resolves as a host name in DNS. The DNS lookup is done only
+        # if the service has no instances.
+        self.is_in_dns = False
+
         self.error: WaypostError | None = None
-        self.next_lookup_at_s = 0.0  # For a service without instances.
+
+        # The time from which a service without instances is looked up again.
+        self.next_lookup_at_s = 0.0
+
         self.budget = RetryBudget(monotonic())
-        # The first wait for an instance since the latest success, if any.
+
+        # The start of the first wait for an instance since the latest success, or infinity.
         self.first_wait_at_s = inf
+
         # The attempts whose bodies have ended, and that the pool has yet to learn from. `OpenBody`
         # appends each with its outcome (None if the caller gave up), and the nanoseconds that it
         # waited for the instance (None if they were not measured).

@@ -55,20 +55,23 @@ SUFFIX: Final = ".waypost"
 LITERAL: Final = "/"
 
 DEFAULT_PORTS: Final = {"http": 80, "https": 443, "ws": 80, "wss": 443}
-# A single label other than "localhost" or a number, or any name under ".consul".
+
+# Matches a single label other than "localhost" or a number, and any name under ".consul".
 _SHORT_NAME: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}|.+\.consul")
 
-# Hosts that may end in a site name, such as `orders.b` or `add.rpc.west`. Suffixes of two or three
-# letters are excluded, because they may be top-level domains. Otherwise, with a site named `eu`, a
-# service named `europa` could hijack the calls to `europa.eu`.
+# Matches hosts that may end in a site name, such as `orders.b` or `add.rpc.west`. Suffixes of two
+# or three letters are excluded, because they may be top-level domains. Otherwise, with a site named
+# `eu`, a service named `europa` could hijack the calls to `europa.eu`.
 _MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
 
 # How long the first call waits for the names of the registry's linked sites. The wait is short
 # because the call may be for an external host that does not need the registry.
 _SITE_NAMES_WAIT_S: Final = 2.0
 
-# The caches of ordinary hosts and of settings are cleared at these sizes, to bound memory use.
+# The number of cached ordinary hosts at which the cache is cleared, to bound memory use.
 _ORDINARY_MAX: Final = 1_024
+
+# The number of different settings at which their cache is cleared, to bound memory use.
 _SETTINGS_MAX: Final = 256
 
 # The part of a lookup that waits for the registry or DNS. `find_async` runs it in a thread.
@@ -129,8 +132,10 @@ class CallRouter:
         The policy is in both, because it is a call setting that the pool applies.
         """
         self._services = None if services is None else {name.lower() for name in services}
-        # By "host" or "host:port", for services that have had at least one instance.
+
+        # The routes by "host" or "host:port", for services that have had at least one instance.
         self.routes: dict[str, Route] = {}
+
         # For each "host:port" that is not a service, the time at which to check again.
         self._ordinary_until_s: dict[str, float] = {}
 

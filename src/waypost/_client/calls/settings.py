@@ -34,8 +34,13 @@ class EffectiveSettings:
             of_service.pop("key", None)
 
         values = _as_arguments(_DEFAULTS) | of_service | dict(arguments)
-        self.values = values  # Under the names and in the units of `Balancer`.
-        self.sources = dict.fromkeys(values, "default")  # The origin of each value.
+
+        # The value of each setting, under the name and in the unit of `Balancer`.
+        self.values = values
+
+        # The origin of each value, which is "balancer", "service" or "default".
+        self.sources = dict.fromkeys(values, "default")
+
         self.sources |= dict.fromkeys(of_service, "service")
         self.sources |= dict.fromkeys(arguments, "balancer")
 

@@ -21,14 +21,18 @@ from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer.suspects import Target
 from waypost.model import AS_OF_KEY, Record, Revision, ServiceName, is_resolvable
 
-STALE_MS: Final = 2_000  # Older data is stale. A node reports such an age only without a quorum.
+# The age above which a node's data is stale. A node reports such an age only without a quorum.
+STALE_MS: Final = 2_000
 
 # An `as_of_ms` up to this value means that the node did not know the age of its data. Such a node
 # reports a huge age, which makes the time negative. The client raises it to 0 or to this value.
 UNKNOWN_TIME_MS: Final = 1
 
-_CLOCK_TOLERANCE_MS: Final = 1  # An entry's time may be this far ahead, because times are rounded.
-_TIME_DIGITS_MAX: Final = 16  # More than any Unix time in ms has. It bounds the cost of parsing.
+# How far an entry's time may be ahead of the clock. Times are rounded to whole milliseconds.
+_CLOCK_TOLERANCE_MS: Final = 1
+
+# More digits than any Unix time in milliseconds has. It bounds the cost of parsing metadata.
+_TIME_DIGITS_MAX: Final = 16
 
 
 class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -39,13 +43,19 @@ class CachedService(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cluster: str
     as_of_ms: int  # The Unix time at which the records were last current.
     records: list[Record]
-    revision: Revision = 0  # 0 if it is unknown.
+    revision: Revision = 0  # The revision of the records, or 0 if it is unknown.
     rule: RoutingRule | None = None
-    is_rule_known: bool = False  # False after a resolve request, whose response lacks the rule.
+
+    # False if the records come from a resolve request, whose response lacks the rule.
+    is_rule_known: bool = False
+
     # The suspect instances that were found unreachable, each with the Unix time of that finding.
     # They are cached so that a new process does not call them.
     dropped: list[tuple[Target, int]] = []
-    calls: CallSettings = NO_CALL_SETTINGS  # Known if the rule is known.
+
+    # The service's call settings. They are known if the rule is known.
+    calls: CallSettings = NO_CALL_SETTINGS
+
     checksum: bytes = b""  # The CRC-32 of the rest of the file.
 
 

@@ -137,15 +137,28 @@ class CertificateKeeper:
         self._cache = cache
         self._timeout_s = timeout_s
         self._service = service
-        self.current = self._read()  # None if the client has no valid certificate.
-        self._warning = ""  # The latest one, which is not logged again until a request succeeds.
-        self.error: WaypostError | None = None  # Of the latest request.
+
+        # The certificate, or None if the client has none that is valid.
+        self.current = self._read()
+
+        # The latest logged warning, which is not repeated until a request has succeeded.
+        self._warning = ""
+
+        # The error of the latest request, or None if it has succeeded.
+        self.error: WaypostError | None = None
+
         self.is_settled = asyncio.Event()  # Set once there is a certificate or an error.
         self._wake = asyncio.Event()
-        # They run after the certificate or the error's message has changed.
+
+        # Callbacks that run after the certificate or the error's message has changed.
         self.on_change: list[Callable[[], None]] = []
-        self.spares = Spares()  # The unused TLS connections that calls have opened.
-        self._requested_at = -inf  # Unix time. Minus infinity makes the next request due.
+
+        # The unused TLS connections that calls have opened with these certificates.
+        self.spares = Spares()
+
+        # The Unix time of the latest request. Minus infinity makes the next request due.
+        self._requested_at = -inf
+
         if self.current is not None:
             self.is_settled.set()
         self._task = start_task("certificate", self._run)

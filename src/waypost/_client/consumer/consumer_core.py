@@ -37,7 +37,8 @@ from waypost.errors import Unavailable
 from waypost.model import ServiceName, validate_service
 lazy from waypost._client.consumer.certificate import CertificateKeeper, CredentialCache
 
-SWEEP_S: Final = 10.0  # How often to look for unused services, and so the idle limits' precision.
+# How often a client looks for unused services. This is the precision of the idle limits.
+SWEEP_S: Final = 10.0
 
 
 class ConsumerCore:
@@ -46,13 +47,15 @@ class ConsumerCore:
     def __init__(self, options: ConnectOptions, *, client_loop: ClientLoop | None = None) -> None:
         """Start a client on ``client_loop``, which defaults to the running event loop."""
         self._client_loop = client_loop or ClientLoop(asyncio.get_running_loop())
-        # The local site, then the linked remote sites. None until the client has tried to fetch
-        # them.
+
+        # The name of the local site, followed by the names of the linked remote sites. The value is
+        # None until the client has tried to fetch the names from the registry.
         self.site_names: tuple[str, ...] | None = None
 
         self.options = options
         self.timeout_s = options.timeout_s
-        # By the name that they serve. The key "" holds the keeper for calls.
+
+        # The keepers by the name that they serve. The key "" holds the keeper for calls.
         self._certificates: dict[ServiceName, CertificateKeeper] = {}
 
         self._services: dict[tuple[object, ...], LiveService] = {}
@@ -82,7 +85,8 @@ class ConsumerCore:
             self.views.connections_to_drained = partial(connections_to_drained, self.traffic)
 
         self._closing: asyncio.Task[None] | None = None
-        # They run on the client loop after each search for unused services.
+
+        # Callbacks that run on the client loop after each search for unused services.
         self.on_sweep: set[Callable[[], None]] = set()
 
         self._sweep_timer = self._client_loop.loop.call_later(SWEEP_S, self.sweep)

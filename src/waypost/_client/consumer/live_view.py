@@ -41,9 +41,10 @@ class StagedRouting:
     def __init__(
         self, rule: RoutingRule | None = None, calls: CallSettings = NO_CALL_SETTINGS
     ) -> None:
-        self.rule = rule  # In a view of one service.
-        self.calls = calls  # In a view of one service.
-        # In a view of all services. None removes a rule.
+        self.rule = rule  # The routing rule, in a view of one service.
+        self.calls = calls  # The call settings, in a view of one service.
+
+        # The rules that have changed, in a view of all services. None removes a rule.
         self.rule_changes: dict[ServiceName, RoutingRule | None] = {}
 
     def remove_omitted(self, rules: dict[ServiceName, RoutingRule]) -> None:
@@ -83,8 +84,11 @@ class LiveView:
         self.view = View()
         self.rule: RoutingRule | None = None
         self.calls = NO_CALL_SETTINGS
-        self._rules: dict[ServiceName, RoutingRule] = {}  # In a view of all services.
-        self.is_static = False  # Static instances need no watch.
+
+        # The rule of each service, in a view of all services.
+        self._rules: dict[ServiceName, RoutingRule] = {}
+
+        self.is_static = False  # Whether the instances are static, and so need no watch.
         # The revision of the cache entry that the view was loaded from, or 0 after a snapshot.
         self.cached_revision: Revision = 0
         # When the view was last current, as of the latest connect, disconnect or load.
@@ -105,15 +109,20 @@ class LiveView:
         self.is_stopped = False
 
         # The state of the watch, which ``ViewWatch`` maintains
-        self.watch_id = 0  # On the current connection, or 0 if the watch is not active.
+
+        # The id of the watch on the current connection, or 0 if the watch is not active.
+        self.watch_id = 0
+
         # The registry's rejection of the watch, until a retry succeeds.
         self.error: WaypostError | None = None
         # The node's rejection of the watch because it lacks a remote site.
         self.missing_sites: MissingSites | None = None
-        # The web console wants a report on the next balancing decision.
+
+        # Whether the web console has requested a report on the next load-balancing decision.
         self.is_choice_wanted = False
-        # The service is only one possible meaning of a host name, and was not chosen. The client
-        # does not call such a service, so the watch does not list it as a consumer.
+
+        # Whether the service is only one possible meaning of a host name, and was not chosen. The
+        # client does not call such a service, so the watch does not list it as a consumer.
         self.is_guess = False
 
         # Callbacks that ``ViewWatch`` sets
@@ -268,6 +277,7 @@ class LiveView:
             self.load_from_cache()
 
     def load_from_cache(self) -> None:
+        """Load the view from the cache, unless the view is already loaded or nothing is cached."""
         cache = self._context.cache
         recalled = cache.recall(self.service)
         if recalled is None or self.is_loaded:

@@ -39,7 +39,7 @@ class _SeenRevision(NamedTuple):
     """The highest revision that the client had seen when it connected to a node."""
 
     revision: Revision
-    connected_at: float  # Event loop time.
+    connected_at: float  # The event loop time of the connection.
 
 
 class LiveViews:
@@ -59,8 +59,10 @@ class LiveViews:
         self.connections_to_drained: Callable[[LiveView], dict[str, int]] = lambda _: {}
 
         self._entries: dict[str, _Entry] = {}
-        # By their id on the current connection. Each `ViewWatch` adds and removes itself. This
-        # class uses the ids to dispatch frames, and clears them when the connection changes.
+
+        # The active watches by their id on the current connection. Each `ViewWatch` adds and
+        # removes itself. This class uses the ids to dispatch frames, and clears them when the
+        # connection changes.
         self._active: dict[int, ViewWatch] = {}
 
         self._loop = asyncio.get_running_loop()

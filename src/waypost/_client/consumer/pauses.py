@@ -47,22 +47,23 @@ QUIET_S: Final = 1.0
 # causes no wakeups while connected.
 WAKEUP_INTERVAL_S: Final = 3.5
 
-# This time without a wakeup counts as a pause. It allows for a late timer, and is shorter than the
-# 5 seconds for which a drain waits by default.
+# The time without a wakeup that counts as a pause. It allows for a late timer, and is shorter than
+# the 5 seconds for which a drain waits by default.
 PAUSE_S: Final = WAKEUP_INTERVAL_S + 1
 
-# All incoming data shows that the loop is running, but restarting the wakeup timer each time would
-# be slow. This minimum interval is well below the second that `PAUSE_S` allows for a late timer.
+# The shortest time between two restarts of the wakeup timer. All incoming data shows that the loop
+# is running, but restarting the timer each time would be slow. The value is well below the second
+# that `PAUSE_S` allows for a late timer.
 _TIMER_RESTART_INTERVAL_S: Final = 0.25
 
 # Waiting after a pause
 
-# How long calls wait after a pause. It allows for a new TLS connection.
+# How long calls wait for the registry after a pause. It allows for a new TLS connection.
 REGISTRY_WAIT_S: Final = 1.0
 
-# How long calls wait instead if the registry did not respond after the previous pause. A serverless
-# function is paused before every request, so an outage must not cost it the full wait. The time
-# still allows for a new connection within a data center.
+# How long calls wait, instead of `REGISTRY_WAIT_S`, if the registry did not respond after the
+# previous pause. A serverless function is paused before every request, so an outage must not cost
+# it the full wait. The time still allows for a new connection within a data center.
 OUTAGE_WAIT_S: Final = 0.2
 
 # The time that a caller allows for catching up, beyond the wait for the registry. It covers the
@@ -91,7 +92,10 @@ class PauseDetector:
         self._views = views
         self._timeout_s = timeout_s
         self._loop = asyncio.get_running_loop()
-        self.on_pause: Callable[[], None] = lambda: None  # Runs on the client loop.
+
+        # A callback that runs on the client loop when a pause has been detected.
+        self.on_pause: Callable[[], None] = lambda: None
+
         self._is_closed = False
 
         self._ran_at = time()  # The Unix time at which the client loop was last seen running.
@@ -103,7 +107,9 @@ class PauseDetector:
         self._trip: asyncio.Task[None] | None = None  # The latest round trip, which may have ended.
         self._trip_began_at = -inf
         self._has_trip_succeeded = True
-        self._registry_seems_down = False  # The round trip before the latest one did not reach it.
+
+        # Whether the round trip before the latest one did not reach the registry.
+        self._registry_seems_down = False
 
     def close(self) -> None:
         self._is_closed = True
@@ -279,7 +285,9 @@ class Freshness:
         self._pauses = pauses
         self._client_loop = client_loop
         self._is_pool_filled = is_pool_filled
-        self._has_caught_up_once = False  # Since the pool was first filled.
+
+        # Whether `catch_up` has run since the pool was first filled.
+        self._has_caught_up_once = False
 
     def must_catch_up(self) -> bool:
         """Return True if ``catch_up`` must precede the next pick. Otherwise, record the use.

@@ -47,7 +47,10 @@ log = SafeLogger("waypost.client")
 # one round trip, which is negligible once in five minutes.
 IDLE_S: Final = 300.0
 
-EMPTY_IDLE_S: Final = 30.0  # For a service without instances, whose view is of no use in an outage.
+# How long a client keeps watching an unused service that has no instances. The time is shorter than
+# `IDLE_S`, because an empty view is of no use during an outage.
+EMPTY_IDLE_S: Final = 30.0
+
 # Distinguishes the processes of different containers, which often have the same pid.
 _CALLER_SEED: Final = os.urandom(16).hex()
 
@@ -67,7 +70,8 @@ class ServiceTls:
         self._open_keeper = open_keeper
         self._on_change = on_change
         self._keeper: CertificateKeeper | None = None
-        # The latest one, if any instance has needed one.
+
+        # The latest certificate, if any instance has needed one.
         self.certificate: Certificate | None = None
 
     @property
@@ -81,6 +85,7 @@ class ServiceTls:
         return None if self._keeper is None else self._keeper.spares
 
     async def wait_for_first_request(self) -> None:
+        """Wait until the first request has ended with a certificate or an error."""
         if self._keeper is not None:
             await self._keeper.is_settled.wait()
 
@@ -117,6 +122,7 @@ class ServiceTls:
         return Reachable(without_tls, why)
 
     def close(self) -> None:
+        """Stop calling ``on_change``."""
         if self._keeper is not None:
             self._keeper.on_change.remove(self._on_change)
 
@@ -174,7 +180,8 @@ class LiveService:
 
         # The pool
         self._lock = OsLock()  # The lock is reentrant, so a log handler may call this service.
-        # The application's choice, or None to use the policy of the service.
+
+        # The policy that the application has chosen, or None to use that of the service.
         self._own_policy: PolicyName | PolicyFunction | None = policy
 
         self._default_policy: PolicyName = default_policy
@@ -186,23 +193,32 @@ class LiveService:
             zone=near,
             panic=panic,
         )
-        # Those that match the query, as of the latest refresh.
+
+        # The records that match the query, as of the latest refresh.
         self.records: tuple[Record, ...] = ()
 
         self._called = _Called((), None, ())
         self._may_postpone = True  # Whether small changes may skip a refresh. See `_postpone`.
 
         # The life cycle
-        self.is_ready = False  # The pool has been filled from a loaded view.
-        self.is_closed = False  # The client has been closed, so the view receives no updates.
+        self.is_ready = False  # Whether the pool has been filled from a loaded view.
+
+        # Whether the client has been closed. If so, the view no longer receives updates.
+        self.is_closed = False
 
         # The release of an unused service
-        self.is_released = False  # The client has stopped updating this object, as it was unused.
+
+        # Whether the client has stopped updating this object because it was not used.
+        self.is_released = False
+
         # The objects, such as an application's handles, that prevent the release.
         self.holders: WeakSet[object] = WeakSet()
-        # Excludes outages. Callers that are not in `holders` reset it at each use.
+
+        # The time since the last use, excluding outages. Callers not in `holders` reset it.
         self.idle_s = 0.0
-        self.in_flight = 0  # Open attempts, including those at instances that have been removed.
+
+        # The number of open attempts, including those at instances that have been removed.
+        self.in_flight = 0
 
         self._subscribe()
 
@@ -476,11 +492,13 @@ class LiveService:
         return elapsed_ns
 
     def release(self, started: StartedCall, *, is_timed: bool = True) -> None:
+        """Finish an attempt, and count it without affecting the choice of instances."""
         elapsed_ns = self._clock_ns() - started.began_ns if is_timed else None
         self.traffic.count(started, None, elapsed_ns, "")
         started.stop()
 
     def forget(self, started: StartedCall) -> None:
+        """Finish an attempt without counting it."""
         self.traffic.forget(started)
         started.stop()
 
@@ -560,7 +578,7 @@ class StartedCall(msgspec.Struct, frozen=True, gc=False, eq=False):
     service: LiveService
     endpoint: TrackedEndpoint
     began_ns: int
-    instance: Instance  # As it was registered when the attempt began.
+    instance: Instance  # The instance as it was registered when the attempt began.
     long_poll_until_s: float = 0.0
     page_part: PagePart | None = None
 

@@ -41,9 +41,15 @@ from waypost.model import Instance, Record, Revision, ServiceName, Source
 
 log = SafeLogger("waypost.client")
 
-FORMAT: Final = 5  # It is part of the file name, so other versions of the format are never read.
-WRITE_AFTER_S: Final = 1.0  # The delay combines a burst of changes into a single write.
-# The highest rate of rewriting a file, so that a change costs the same in a service of any size.
+# The version of the file format. It is part of the file name, so other formats are never read.
+FORMAT: Final = 5
+
+# How long to wait after a change before writing the cache to disk. The delay combines a burst of
+# changes into a single write.
+WRITE_AFTER_S: Final = 1.0
+
+# The most records per second that are written to a service's file, so that a change costs the same
+# in a service of any size.
 RECORDS_PER_S: Final = 500
 
 # How long the first use of a service waits for its file. Writing takes about a millisecond, and the
@@ -54,18 +60,29 @@ FLUSH_S: Final = 0.25
 # is rarely short-lived, and should not wait for each of them.
 FLUSHED_MAX: Final = 64
 
-FILES_MAX: Final = 512  # Bounds disk usage, and the time to find and delete the oldest files.
-FILE_BYTES_MAX: Final = 16 << 20  # Reads are synchronous, and must not block the loop for long.
-REMEMBERED_MAX: Final = 1024  # Services in memory. A client may resolve ever more different names.
+# The maximum number of cache files. The limit bounds disk usage and the time needed to find and
+# delete the oldest files.
+FILES_MAX: Final = 512
+
+# The maximum size of a cache file. Files are read synchronously, so a larger file would block the
+# event loop for too long.
+FILE_BYTES_MAX: Final = 16 << 20
+
+# The maximum number of services cached in memory. Without a limit, a client that resolves many
+# different names would use more and more memory.
+REMEMBERED_MAX: Final = 1024
 
 # Data that is this much more recent than a cache file replaces the file, whatever its revision. A
 # revision can decrease if a registry has lost writes but kept its cluster id. The margin is longer
 # than a client needs to notice that its node has no quorum.
 RESET_AFTER_MS: Final = 5_000
 
-# Another process's write takes milliseconds, but a suspended process must not block this one.
+# How long to wait for another process that is writing to the cache directory. Writing takes
+# milliseconds. The limit prevents a suspended process from blocking this one.
 LOCK_WAIT_S: Final = 0.5
-_LOCK_RETRY_S: Final = LOCK_WAIT_S / 100  # About as long as a write takes.
+
+# The delay between attempts to get the lock, which is about as long as a write takes.
+_LOCK_RETRY_S: Final = LOCK_WAIT_S / 100
 
 _CHECKSUM_BYTES: Final = 4
 _SUFFIX: Final = ".msgpack"
@@ -73,7 +90,7 @@ _SUFFIX: Final = ".msgpack"
 
 class Recalled(NamedTuple):
     entry: CachedService
-    source: Source  # "cache" for memory, or "disk".
+    source: Source  # The place where the entry was found: "cache" for memory, or "disk".
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -101,7 +118,8 @@ class ServiceCache:
         """
         self._directory = directory
         self._registry = registry
-        # Another user could have created a temporary directory.
+
+        # Whether the directory is a temporary one, which another user could have created.
         self._is_temporary = directory is not None and directory == temporary_directory()
 
         self._why_unusable = ""
@@ -110,7 +128,9 @@ class ServiceCache:
         # belongs to the registry and not to a service, so the key is empty.
         self.names = RememberedNames(self.private_path(key="", suffix=".names"))
 
-        self._remembered: dict[ServiceName, CachedService] = {}  # The most recently stored is last.
+        # The entries in memory, from the least to the most recently stored.
+        self._remembered: dict[ServiceName, CachedService] = {}
+
         # The entries for configured instances, which take precedence over the registry's.
         self._static: dict[ServiceName, CachedService] = {}
         # A function that builds the entry, for each service that has changed since its write.
@@ -120,7 +140,10 @@ class ServiceCache:
 
         self._timer: asyncio.TimerHandle | None = None
         self._writing: asyncio.Future[None] | None = None
-        self._flushed: set[ServiceName] = set()  # `flush_once` has started a write for these.
+
+        # The services for which `flush_once` has already started a write.
+        self._flushed: set[ServiceName] = set()
+
         self._has_warned = False
 
     def new_entry(
@@ -189,6 +212,7 @@ class ServiceCache:
         return service in self._static
 
     def recall(self, service: ServiceName) -> Recalled | None:
+        """Return the cached entry of a service and its source, or None if there is no entry."""
         if entry := self._static.get(service) or self._remembered.get(service):
             return Recalled(entry, "cache")
         entry = self._read(service)

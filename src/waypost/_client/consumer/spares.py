@@ -31,7 +31,10 @@ RECORD_BYTES: Final = 16 << 10  # The maximum payload of a TLS record, and there
 _FRAME_BYTES: Final = 4 * RECORD_BYTES - HEADER.size
 # The most data in a frame from a `Use`. The proxy passes a long frame on without copying it.
 _BLOCKING_FRAME_BYTES: Final = 1 << 30
-_FIRST_BYTES: Final = RECORD_BYTES - HEADER.size  # The data that fits into a frame's first record.
+
+# The data that fits into the TLS record in which a frame begins.
+_FIRST_BYTES: Final = RECORD_BYTES - HEADER.size
+
 # The most data in one write. A timeout covers a whole write, however steadily the peer reads.
 _WRITE_BYTES: Final = 4 * RECORD_BYTES
 # The interval of the checks of the spares, and the time that the peer has to end a closed use.
@@ -87,7 +90,10 @@ class TlsConnection:
         certificate: Any = sock.getpeercert()
         self.expires_at = ssl.cert_time_to_seconds(certificate["notAfter"])
         self.closed_at_s = 0.0  # When the latest use was closed.
-        self.is_receiving: bool = True  # The peer has yet to end its output of the latest use.
+
+        # Whether the peer has yet to end its output of the latest use.
+        self.is_receiving: bool = True
+
         self._header: bytes = b""  # The start of a header whose rest has not arrived.
         self._missing = 0  # The unread bytes of the current frame.
 
@@ -166,7 +172,10 @@ class Spares:
     def __init__(self) -> None:
         """Create the object on the client loop, which later closes the unwanted spares."""
         self._loop = asyncio.get_running_loop()
-        self._spares: dict[TlsConnection, bool] = {}  # An ordered set, with the newest last.
+
+        # The spare connections as an ordered set, with the newest last.
+        self._spares: dict[TlsConnection, bool] = {}
+
         self._refused_at_s: dict[Hashable, float] = {}
         self._is_sweep_due = False
         self._is_closed = False

@@ -23,11 +23,13 @@ from waypost.model import Change, Record, Role, ServiceName, WatchEvent
 # instances, updates are delayed by about 0.1 s.
 THROTTLE_FACTOR: Final = 10
 
-# A single refresh can be very slow, for example if it imports a library or the process is paused.
-# This limit on the interval is well within the wait of a drain.
+# The longest interval that throttling causes, which is well within the wait of a drain. The limit
+# is needed because a single refresh can be very slow, for example if it imports a library or the
+# process is paused.
 THROTTLE_MAX_S: Final = 1.0
 
-THROTTLE_FROM_S: Final = 0.001  # Faster refreshes cost too little to matter.
+# Refreshes that take longer than this are throttled. Faster ones cost too little to matter.
+THROTTLE_FROM_S: Final = 0.001
 
 # How long a refresh waits if all pools have postponed the changes (`ServicePool.postpone`). A new
 # instance gets its first calls this much later, which is one step of its slow start.
@@ -40,7 +42,9 @@ class ViewRoles:
     def __init__(self, view: View, rule_of: Callable[[ServiceName], RoutingRule | None]) -> None:
         self._view = view
         self._rule_of = rule_of
-        self.services = defaultdict[ServiceName, Roles](Roles)  # Those with a usable instance.
+
+        # The roles of each service that has a usable instance.
+        self.services = defaultdict[ServiceName, Roles](Roles)
 
         # Load the view's current records as additions. No watch needs the resulting events.
         self.apply(diff({}, view.records, view.revision), rerouted=())
@@ -132,14 +136,20 @@ class ViewSubscribers:
 
         self.queues: WeakSet[_Queue] = WeakSet()
         self._roles: ViewRoles | None = None
-        self.changed = asyncio.Event()  # Wakes the waiting tasks, and never stays set.
+
+        # Wakes the tasks that wait for the view to change. It never stays set.
+        self.changed = asyncio.Event()
 
         self.refreshes: list[Callable[[], None]] = []
-        # They try to apply one change to a pool, and return False if it needs a refresh.
+
+        # Callbacks that try to apply one change to a pool. False means that it needs a refresh.
         self.change_appliers: list[Callable[[Change], bool]] = []
-        # They receive the load-balancing weights that the node sends.
+
+        # Callbacks that receive the load-balancing weights that the node sends.
         self.on_weights: list[Callable[[dict[str, float]], None]] = []
-        self.suspects_by_pool: dict[object, list[Record]] = {}  # As of each pool's latest refresh.
+
+        # The suspect instances that each pool contained after its latest refresh.
+        self.suspects_by_pool: dict[object, list[Record]] = {}
 
     @property
     def is_empty(self) -> bool:
@@ -220,8 +230,10 @@ class RefreshScheduler:
         self._handle: asyncio.Handle | None = None
 
         self.is_postponed = False
-        # The scheduled refresh must run before a pool is used. `Freshness` runs it.
+
+        # Whether the scheduled refresh must run before a pool is used. `Freshness` runs it.
         self.is_required = False
+
         self._throttled_until = 0.0  # The event loop time before which no urgent refresh starts.
 
     @property

@@ -45,10 +45,14 @@ RECONNECT_S: Final = 10.0
 LOST_S: Final = 3_600.0
 
 PROBE_S: Final = 2.0  # The interval between connection tests, long enough to add little load.
-TIMEOUT_S: Final = 2.0  # For a connection test. It allows TCP to retransmit one lost packet.
-# Instances that are tested at a time. It bounds the load on a large service.
+
+# The timeout of a connection test. It allows TCP to retransmit one lost packet.
+TIMEOUT_S: Final = 2.0
+
+# How many instances are tested at a time. The limit bounds the load on a large service.
 PROBED_MAX: Final = 16
-# These say nothing about the instance.
+
+# The errors that say nothing about the instance.
 _LOCAL_ERRORS: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, socket.EAI_AGAIN)
 
 log = SafeLogger("waypost.client")
@@ -109,9 +113,12 @@ class _FailedConnections:
     def __init__(self, on_deferral_ended: Callable[[], None]) -> None:
         self._on_deferral_ended = on_deferral_ended
         self._failed_ms: dict[Target, int] = {}  # The Unix time of each failure.
-        self._deferred: set[Target] = set()  # Those in `_failed_ms` that do not count yet.
+
+        # The instances in `_failed_ms` whose failure does not count yet.
+        self._deferred: set[Target] = set()
+
         self._deferral_timer: asyncio.TimerHandle | None = None
-        self._is_registry_up = False  # The view follows a node that has a quorum.
+        self._is_registry_up = False  # Whether the view follows a node that has a quorum.
 
     def __len__(self) -> int:
         return len(self._failed_ms)
@@ -255,16 +262,21 @@ class Suspects:
         self._view = view
         self._on_change = on_change
         self.lost = _LostInstances()
-        # Only for the instances that are not dropped.
+
+        # The failed connections to the instances that are not dropped.
         self.failures = _FailedConnections(on_deferral_ended=on_change)
+
         self._in_use: dict[Target, Record] = {}  # The suspects that the pools use or skip.
         # Each task tests the connection to one suspect, and then sleeps for `PROBE_S`.
         self._probes: dict[Target, asyncio.Task[None]] = {}
 
         self._names = HostNames(forgets_deleted=True)
 
-        self._skipped_until: dict[Target, float] = {}  # Event loop time.
-        # The Unix time (ms) after which the registry must hear the provider, to readmit it.
+        # The event loop time until which each skipped instance is avoided.
+        self._skipped_until: dict[Target, float] = {}
+
+        # The dropped instances, each with a Unix time in milliseconds. An instance is used again
+        # once the registry has heard its provider after that time.
         self.dropped: dict[Target, int] = {}
 
     # Reports

@@ -86,7 +86,7 @@ SEND_S: Final = 0.1
 # default, no call makes more attempts.
 FIRST_ATTEMPTS_MAX: Final = 10
 
-# These are no failure of the instance. None stands for an abandoned attempt.
+# The outcomes that are no failure of the instance. None stands for an abandoned attempt.
 _HARMLESS_OUTCOMES: Final = frozenset(("success", "client_error", None))
 
 
@@ -114,9 +114,15 @@ class TrafficReporter:
         self.tally = Tally()
         # The attempts that wait for a response, and have not been reported as overdue.
         self.unanswered: set[_Attempt] = set()
-        self.is_scheduled = False  # A report will follow, so `schedule` has nothing to do.
-        self.pause_count = 0  # The pauses that the process has had.
-        self.kind: TrafficSource = "python"  # The kind of program that each report names.
+
+        # Whether a report will follow, so that `schedule` has nothing to do.
+        self.is_scheduled = False
+
+        self.pause_count = 0  # The number of pauses that the process has had.
+
+        # The kind of program that has counted the attempts, which each report names.
+        self.kind: TrafficSource = "python"
+
         # In a proxy, the kind to name for each service instead of `kind`: "proxy" if the counts are
         # HTTP requests, and "tcp" if they are connections.
         self.proxied: dict[ServiceName, TrafficSource] = {}
@@ -129,7 +135,10 @@ class TrafficReporter:
         self._is_closed = False
 
         self._timer: asyncio.TimerHandle | None = None
-        self._began_s = self._loop.time()  # The start of the next report's period.
+
+        # The event loop time at which the period of the next report began.
+        self._began_s = self._loop.time()
+
         # The report interval that the node last asked for, or 0 before it has.
         self._interval_s = 0.0
 
@@ -185,6 +194,7 @@ class TrafficReporter:
         self.tally.take_reports(self.kind, consumer="", period_ms=0)
 
     def close(self) -> None:
+        """Send the last report."""
         self._is_closed = True
         self.report()
 
@@ -267,10 +277,16 @@ class ServiceTraffic:
     def __init__(self, live_view: LiveView, reporter: TrafficReporter | None) -> None:
         self._live_view = live_view
         self._client_reporter = reporter
-        self.reporter = reporter  # None if reports are off for the client or for this service.
+
+        # The client's reporter, or None if reports are off for the client or for this service.
+        self.reporter = reporter
+
         # The reporter's `pause_count` when the latest first call ended, or None before that.
         self._reported_pause_count: int | None = None
-        self._first_call_attempts = 0  # Those of the current first call.
+
+        # The number of attempts that the current first call has made.
+        self._first_call_attempts = 0
+
         # The start and the number of resumptions of the latest rollout that had a canary.
         self._canary_run: tuple[int, int] | None = None
 

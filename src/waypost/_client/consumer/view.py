@@ -30,7 +30,8 @@ from waypost._base.protocol.routing.unconfirmed import is_awaited
 from waypost.model import Change, ChangeKind, InstanceId, Record, Revision, ServiceName, Source
 
 Key = tuple[ServiceName, InstanceId]
-# A view whose watch is connected is a replica of the registry.
+
+# The source of a view whose watch is connected. Such a view is a replica of the registry.
 FROM_WATCH: Final[Source] = "follower"
 
 # How long a view holds its instances after the registry has lost its data. It exceeds the maximum
@@ -45,7 +46,10 @@ class View:
         self.records: dict[Key, Record] = {}
         self.cluster = ""
         self.revision: Revision = 0
-        self.source: Source | None = None  # None before the view is loaded.
+
+        # The origin of the records, or None before the view is loaded.
+        self.source: Source | None = None
+
         self.held: set[Key] = set()
         # The awaited records that the last snapshot has set aside for `end_hold`. An entry stays
         # when its instance is released, so it counts only if its key is in `held`.

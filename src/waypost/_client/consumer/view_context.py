@@ -32,7 +32,10 @@ class NodeProgress:
         self.revision = connection.welcome.revision
         # The event loop time at which the node was last known to have every committed write.
         self.current_at = float("-inf")
-        self.is_stale = False  # The node has lacked a quorum for longer than an election takes.
+
+        # Whether the node has been without a quorum for longer than an election takes.
+        self.is_stale = False
+
         # The Unix time at which a stale node was last current, or `UNKNOWN_TIME_MS`.
         self.as_of_ms = 0
 
@@ -89,8 +92,10 @@ class ViewContext:
         self.cache = cache
         self.namespace = namespace
         self.connection: NodeConnection | None = None
-        # The latest connected node, or None if there was none.
+
+        # The progress of the latest connected node, or None if the client has never connected.
         self.node: NodeProgress | None = None
+
         # Whether traffic reports reach a node that has a quorum, and so can end a rollout.
         self.can_report = False
 

@@ -36,14 +36,19 @@ from waypost.model import Record, Revision
 
 log = SafeLogger("waypost.client")
 
-REWATCH_S: Final = 0.5  # The delay after a temporary error, which lets a leader election finish.
+# The delay before retrying a watch after a temporary error. The delay gives a leader election time
+# to finish.
+REWATCH_S: Final = 0.5
 
-# A denied watch is retried in case an admin has added the grant. The node records each denial, so
-# this delay is longer.
+# The delay before retrying a denied watch, in case an admin has added the grant. The node records
+# each denial, so the delay is longer than `REWATCH_S`.
 DENIED_REWATCH_S: Final = 5.0
 
-# These keep a load-balancing report to the web console small.
+# The maximum number of candidate instances in a load-balancing report to the web console. The limit
+# keeps the report small.
 REPORTED_CANDIDATES_MAX: Final = 30
+
+# The maximum length of a candidate's explanation, which keeps a load-balancing report small.
 REPORTED_WHY_CHARS_MAX: Final = 200
 
 
@@ -81,14 +86,22 @@ class ViewWatch:
         self._connections_to_drained = connections_to_drained
         self._on_unused = on_unused
 
-        self._is_rejected = False  # By the registry. Only a denial is retried later.
+        # Whether the registry has rejected the watch. Only a denial is retried later.
+        self._is_rejected = False
+
         # The loop time since which the watch waits for its node to catch up, if it does.
         self._behind_since: float | None = None
 
-        self._routing = StagedRouting()  # Received so far. It applies with the next event.
-        self._snapshot_records: list[Record] = []  # Received so far, of a multi-frame snapshot.
-        self._revision_to_confirm: Revision = 0  # Requested by the node, or 0 if there is none.
-        # The watch on which the node last asked for a balancing decision.
+        # The routing rules and call settings received so far. They apply with the next event.
+        self._routing = StagedRouting()
+
+        # The records of a multi-frame snapshot that have been received so far.
+        self._snapshot_records: list[Record] = []
+
+        # The revision whose confirmation the node has requested, or 0 if there is none.
+        self._revision_to_confirm: Revision = 0
+
+        # The id of the watch on which the node last asked for a load-balancing decision.
         self._sampling_watch_id = 0
 
         live_view.on_refreshed = self._after_refresh

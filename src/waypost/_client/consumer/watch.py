@@ -16,7 +16,9 @@ from waypost._client.consumer.view import Key
 from waypost.errors import Unavailable
 from waypost.model import Revision, Source, WatchEvent
 
-PENDING_MAX: Final = 4096  # Unread changes per watch. It bounds the memory use of a slow reader.
+# The maximum number of unread changes that a watch buffers. The limit bounds memory use when the
+# application reads changes too slowly.
+PENDING_MAX: Final = 4096
 
 
 class Watch:
@@ -117,11 +119,15 @@ class ChangeQueue:
         self._timeout_s = timeout_s
         # The last event about each current instance that has been added to `taken`.
         self._known: dict[Key, WatchEvent] = {}
-        self._pending: deque[WatchEvent] = deque()  # Not yet moved to `taken`.
-        # The buffer has overflowed and dropped changes, so the next read computes the net changes
-        # by comparing `_known` with the current view.
+
+        # The buffer of changes that have not been moved to `taken` yet.
+        self._pending: deque[WatchEvent] = deque()
+
+        # Whether the buffer has overflowed and changes were dropped. If so, the next read computes
+        # the net changes by comparing `_known` with the current view.
         self._is_behind = False
-        self.is_closed = False  # Only the client loop sets this flag.
+
+        self.is_closed = False  # Whether the watch is closed. Only the client loop sets this flag.
         self._changed = asyncio.Event()
         live_view.subscribers.queues.add(self)
         self.notify(live_view.subscribers.roles.since({}))
@@ -162,6 +168,7 @@ class ChangeQueue:
         self._changed.set()
 
     def notify(self, changes: list[WatchEvent]) -> None:
+        """Add changes to the buffer, and wake the task that is waiting to read them."""
         if not self._is_behind:
             if len(self._pending) + len(changes) > PENDING_MAX:
                 self._pending.clear()

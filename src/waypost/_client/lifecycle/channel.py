@@ -22,8 +22,10 @@ from waypost._base.os.concealed import conceal, reveal
 # SECRET, because the debug pages of web frameworks hide such variables.
 CHANNEL_VARIABLE: Final = "_WAYPOST_RUN_SECRET"
 
-_CREDENTIALS: Final = struct.Struct("iII")  # `struct ucred` in unix(7).
-# The kernel accepts a connection at once, unless the registrar has been suspended for long.
+_CREDENTIALS: Final = struct.Struct("iII")  # The layout of `struct ucred` in unix(7).
+
+# The timeout for connecting to the registrar. The kernel accepts a connection at once, unless the
+# registrar has been suspended for long.
 _CONNECT_S: Final = 1.0
 
 

@@ -31,9 +31,15 @@ class Claim:
         self._on_original = on_original
         self._was_superseded = False
         self._has_rival = False
-        self._is_own_address = False  # The latest occupant had the address of this replica.
-        self._live_since_s: float | None = None  # Since then, every look has found an occupant.
-        self._gone_since_s: float | None = None  # Since then, no look has found one.
+
+        # Whether the latest occupant had the address at which this replica listens.
+        self._is_own_address = False
+
+        # The time since which every look has found an occupant.
+        self._live_since_s: float | None = None
+
+        # The time since which no look has found an occupant.
+        self._gone_since_s: float | None = None
 
     def may_register(
         self, record: Record | None, now_s: float, lease_s: float, address: tuple[str, int]

@@ -46,9 +46,9 @@ class SocketStatistics(NamedTuple):
     inode: int
     unread: int  # The bytes that the program has not read, or the connections it has not accepted.
     unsent: int  # The bytes that are queued for the client.
-    since_sent_ms: int  # Since the program last sent data.
-    since_received_ms: int  # Since the client last sent data.
-    since_acknowledged_ms: int  # Since the client last sent an acknowledgment.
+    since_sent_ms: int  # The time since the program last sent data.
+    since_received_ms: int  # The time since the client last sent data.
+    since_acknowledged_ms: int  # The time since the client last sent an acknowledgment.
     segments_sent: int
     data_segments_received: int
     data_segments_sent: int
@@ -86,7 +86,8 @@ class Connections:
     """Follows the connections of one server during its stop."""
 
     def __init__(self) -> None:
-        self._waited_s: dict[int, float] = {}  # When each socket was last seen waiting, by inode.
+        # When each socket, by inode, was last seen waiting. Its response began after that.
+        self._waited_s: dict[int, float] = {}
 
     def requests(
         self, listening: Listening, *, quiet_s: float = inf, pauses: bool = True

@@ -40,14 +40,16 @@ from waypost._client.lifecycle.workers import (
 )
 from waypost.errors import Unavailable
 
-_STOP_STEPS: Final = 5  # Each of these steps can time out if the registry is unreachable.
+# The number of steps in a stop that can each time out if the registry is unreachable.
+_STOP_STEPS: Final = 5
 
 # Workers that stop within this time of each other are assumed to be shutting down together. A
-# server signals all of its workers in quick succession.
+# server signals all of its workers in quick succession, so half a second is enough.
 SIGNALS_APART_S: Final = 0.5
 
 _members_lock: Final = OsLock()  # Protects `_elections`, and the members of each election.
-# By the name, registry, address and id of their instance.
+
+# The elections of this process, by the name, registry, address and id of their instance.
 _elections: Final[dict[tuple[object, ...], Election]] = {}
 
 
@@ -157,7 +159,8 @@ class Election:
         self._workers = workers
         # The observers in this process that have joined and not left.
         self._members: set[object] = set()
-        # None unless this process is the registrar.
+
+        # The lifecycle, if this process is the registrar.
         self._registrar: EmbeddedRegistrar | None = None
 
         self._is_retired = False

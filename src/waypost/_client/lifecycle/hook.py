@@ -18,7 +18,7 @@ from waypost._client.lifecycle.target_check import HookedService
 from waypost._client.settings.defaults import FromEnvironment
 from waypost.model import validate_service
 
-# Searching this many for hooks takes milliseconds, and covers dozens of layers.
+# How many objects to search for hooks. That takes milliseconds, and covers dozens of layers.
 _OBJECTS_MAX: Final = 5_000
 
 
@@ -35,8 +35,10 @@ class Hook:
         self.settings.ready_port()  # Fail now. A background thread could only log the error.
         self.is_in_code = is_in_code
         self.meter = LoadMeter()
-        # It is called when a patched server starts the application.
+
+        # Called when a patched server starts the application.
         self.on_served: Callable[[], object] = lambda: None
+
         # The hook's name and address until a server starts, which then gets its own.
         self._target = self.new_target()
 

@@ -45,7 +45,8 @@ _PROGRESS_S: Final = 5.0
 # refused the instance, or that an outage has ended.
 _PENDING_LOOK_S = 0.5
 
-_READY_LOOK_S = 5.0  # The interval for a ready instance, whose updates only log such events.
+# The interval between updates of a ready instance, which only logs such events.
+_READY_LOOK_S = 5.0
 
 
 async def drain(server: Server, events: Events, registrar: Registrar, stop_began_s: float) -> None:
@@ -149,7 +150,9 @@ class Lifecycle:
         self._events = events
         self.registrar = Registrar(server, events)
 
-        self._ready_socket = ready_socket  # For the readiness port, if the caller has opened it.
+        # The socket for the readiness port, if the caller has already opened it.
+        self._ready_socket = ready_socket
+
         self._ready_port: ReadyPort | None = None
 
         # Held during `Registrar.update`, so that a stop can wait for it.

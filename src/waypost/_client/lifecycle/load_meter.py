@@ -44,10 +44,12 @@ from waypost._client.lifecycle.messages import InFlight
 from waypost._client.settings.variables import TRAFFIC_VARIABLE, is_on
 from waypost.model import LoadReport
 
-# Traffic reports omit probes, and list the parts of web pages separately. See `PageRole`.
+# The kind of a request. Traffic reports omit probes, and list the parts of web pages separately.
+# See `PageRole`.
 RequestKind = Literal["call", "page part", "probe"]
 
-# The usual paths, which identify the checks of curl, HAProxy, Traefik and other plain clients.
+# The usual paths of health checks, which identify the checks of curl, HAProxy, Traefik and other
+# plain clients.
 PROBE_PATHS: Final = frozenset((
     "/health", "/health/", "/healthz", "/healthcheck", "/health/live", "/health/ready",
     "/livez", "/readyz", "/ready", "/metrics", "/metrics/",
@@ -98,16 +100,22 @@ class LoadMeter:
     """The counters that a process's requests update from any thread, with ``counter_lock``."""
 
     def __init__(self) -> None:
-        # The counts for the traffic reports, or None if the process reports no traffic.
+        # The counts for the traffic reports, or None if the process reports no traffic. The
+        # registrar of the instance adds its name, id and version.
         self.tally = Tally() if is_on(TRAFFIC_VARIABLE) else None
-        self.running: set[MeasuredRequest] = set()  # Without the `websockets`.
-        self.websockets: set[MeasuredRequest] = set()
-        self.on_request: Callable[[], object] | None = None  # Called once, for the next request.
 
-        self.completed = 0  # The successes and redirects since the process began.
-        self.failed = 0  # The failures since the process began.
-        self.waiting = 0  # The requests in the phase "waiting".
-        self.streams = 0  # The requests in the phase "streaming".
+        # The requests that have not ended, except for the `websockets`.
+        self.running: set[MeasuredRequest] = set()
+
+        self.websockets: set[MeasuredRequest] = set()
+
+        # A function that is called once, when the next request begins.
+        self.on_request: Callable[[], object] | None = None
+
+        self.completed = 0  # The number of successes and redirects since the process began.
+        self.failed = 0  # The number of failures since the process began.
+        self.waiting = 0  # The number of requests in the phase "waiting".
+        self.streams = 0  # The number of requests in the phase "streaming".
         # The time that requests have spent "waiting" since the previous report. A request subtracts
         # its start time when it begins, and adds the time at which it stops waiting, so one from
         # 100 to 130 contributes -100 + 130 = 30. The value is therefore negative while requests
@@ -116,7 +124,9 @@ class LoadMeter:
 
         self._reported_completed = 0
         self._reported_failed = 0
-        self.latencies_ns: list[int] = []  # Of the successful calls that are not in the tally yet.
+
+        # The latencies of the successful calls that are not in the tally yet.
+        self.latencies_ns: list[int] = []
 
     @never_raises
     def count_successes(self) -> None:
@@ -218,7 +228,10 @@ class MeasuredRequest:
     ) -> None:
         """Begin a request. If ``is_load`` is False, only the traffic reports count it."""
         self._meter = meter
-        self._status = CANCELED  # A request that ends without a response was canceled.
+
+        # The status to count. A request that ends without a response was canceled.
+        self._status = CANCELED
+
         self.has_response = False
         self.responded_ns: int | None = None  # When the response began, if it has.
 
@@ -226,14 +239,18 @@ class MeasuredRequest:
         self._tally = None if kind == "probe" else meter.tally
         self._method = method
         self._path = path
-        self._prefix = PAGE_PART if kind == "page part" else ""  # Precedes the status.
+
+        # The prefix of the status, which marks a page part.
+        self._prefix = PAGE_PART if kind == "page part" else ""
+
         self._latency_ns: int | None = None
         # The key under which the tally counts the response as a running stream, if it does.
         self._stream_key: AttemptKey | None = None
 
         self._is_overdue = False
-        # Until then, the request may be a long poll, which is slow on purpose. 0 if it is not one.
-        # The gRPC integration sets it from a call's deadline.
+
+        # The time until which the request may be a long poll, which is slow on purpose, or 0 if it
+        # is not one. The gRPC integration sets it from a call's deadline.
         self.long_poll_until_ns = 0
 
         # The request begins to count as load.

@@ -35,7 +35,10 @@ class State(msgspec.Struct, tag=True):
     settings: InstanceSettings
     phase: Phase
     library: str = ""
-    addresses: tuple[Listening, ...] = ()  # While the server is starting, the configured ones.
+
+    # The server's addresses. While it is starting, they are those that it is configured with.
+    addresses: tuple[Listening, ...] = ()
+
     is_in_code: bool = False
     why_unable: str = ""  # Why the worker cannot serve requests, or "" if it can.
 
@@ -43,7 +46,9 @@ class State(msgspec.Struct, tag=True):
 class Report(msgspec.Struct, tag=True):
     """A worker's measurements since its previous report."""
 
-    load: LoadReport | None = None  # None if the worker was idle.
+    # The load since the previous report, or None if the worker was idle.
+    load: LoadReport | None = None
+
     counts: list[tuple[AttemptKey, int]] = []
     routes: list[tuple[RouteKey, int]] = []
     requests: list[InFlight] | None = None
@@ -59,8 +64,11 @@ class Poll(msgspec.Struct):
 
     # The full name, host and port, or None unless this server is the registered one.
     instance: tuple[str, str, int] | None
-    is_name_certain: bool = False  # The registrar is certain of the namespace in that full name.
-    is_stopping: bool = False  # If so, the report must list the requests in flight.
+
+    # Whether the registrar knows the namespace in that full name for certain.
+    is_name_certain: bool = False
+
+    is_stopping: bool = False  # Whether the report must list the requests in flight.
 
 
 def _plain(value: Any) -> object:

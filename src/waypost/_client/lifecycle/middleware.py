@@ -54,7 +54,8 @@ _ASGI_PROBE_AGENTS = tuple(agent.encode() for agent in PROBE_AGENTS)
 _NORMAL_CLOSURE = 1000  # A WebSocket closes with this code if the application names none.
 _ASGI_BODY_TYPES = ("http.response.body", "http.response.pathsend", "http.response.zerocopysend")
 
-_CHUNK_BYTES = 1 << 16  # A rejected body is read in chunks, to bound memory use.
+# The size of the chunks in which a rejected body is read, which bounds memory use.
+_CHUNK_BYTES = 1 << 16
 
 
 def is_callable_with(app: Any, *arguments: str) -> bool:

@@ -49,12 +49,16 @@ log = SafeLogger("waypost.integrations")
 
 # How long a worker without requests must live to count as working, which excludes a crash loop.
 SETTLE_S: Final = 1.0
-_LINE_BYTES_MAX: Final = 16 << 20  # Allows for a message that lists 100,000 requests in flight.
+
+# The maximum size of a message, which allows for a list of 100,000 requests in flight.
+_LINE_BYTES_MAX: Final = 16 << 20
 
 # The shortest wait for a working worker, and the interval at which a wait checks the port.
 REPLACEMENT_S: Final = 5.0
 
-_POLLS_PER_LEASE: Final = 4  # It takes three checks to notice that a worker is frozen.
+# How often to check a worker per TTL. It takes three checks to notice that one is frozen.
+_POLLS_PER_LEASE: Final = 4
+
 _RESPONSE_S: Final = 0.25  # How long a stop waits for a worker's report. A slower worker is busy.
 UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with --port or port=."
 
@@ -62,7 +66,7 @@ UNIX_ONLY: Final = "it listens on no TCP port. Pass the port of its proxy with -
 class Worker(asyncio.Protocol):
     """The connection to one observer."""
 
-    state: State  # The latest one that the observer has sent.
+    state: State  # The latest state that the observer has sent.
 
     def __init__(self, server: ObservedServer, secret: str) -> None:
         self._server = server
@@ -74,13 +78,22 @@ class Worker(asyncio.Protocol):
         # From then on, it is the timer of `poll_later`.
         self._timer: asyncio.TimerHandle | None = None
         self._silent_s = 0.0  # How long the current poll has had no response.
-        self._cpu_time: float | None = None  # At the previous check of a silent worker, if any.
 
-        self.is_settled = False  # The worker has completed a request, or has lived for `SETTLE_S`.
-        self.is_frozen = False  # It has stopped responding to polls. See `check`.
+        # The CPU time at the previous check of a silent worker, or None before the first one.
+        self._cpu_time: float | None = None
+
+        # Whether the worker has completed a request, or has lived for `SETTLE_S`.
+        self.is_settled = False
+
+        self.is_frozen = False  # Whether the worker has stopped responding to polls. See `check`.
         self.has_websockets = False
-        self.requests: list[InFlight] | None = None  # A report lists them only during a stop.
-        self.has_responded = asyncio.Event()  # Clear while a poll waits for its report.
+
+        # The requests in flight, which a report lists only during a stop.
+        self.requests: list[InFlight] | None = None
+
+        # An event that is clear while a poll waits for its report.
+        self.has_responded = asyncio.Event()
+
         self.has_responded.set()
 
     @property
@@ -227,9 +240,12 @@ class ObservedServer(Server):
     def __init__(self, settings: InstanceSettings, listener: socket.socket, secret: str) -> None:
         super().__init__(settings)
         self.why_waiting = "no worker has loaded the application. See the log of the server."
-        self.connections: set[Worker] = set()  # Including those that have sent nothing yet.
-        self.workers: list[Worker] = []  # Those that have sent their state, oldest first.
-        self.selected: list[Worker] = []  # Those that form the registered server.
+
+        # All connected observers, including those that have sent nothing yet.
+        self.connections: set[Worker] = set()
+
+        self.workers: list[Worker] = []  # The observers that have sent their state, oldest first.
+        self.selected: list[Worker] = []  # The workers that form the registered server.
         # The registrar's settings. `settings` combines them with those of the selected hook.
         self._own_settings = settings
 
@@ -237,11 +253,14 @@ class ObservedServer(Server):
         self._secret = secret
 
         self._began_s = monotonic()
-        self._chosen: Listening | None = None  # The latest choice, or None before the first one.
+
+        # The address of the server that was chosen last, or None before the first choice.
+        self._chosen: Listening | None = None
 
         # How long to wait for a working worker. A slow application gets twice its first start.
         self._replacement_s = REPLACEMENT_S
-        # The latest timer of that wait, or None while the server has a working worker.
+
+        # The latest timer of the wait for a working worker, or None while the server has one.
         self._replacement_timer: asyncio.TimerHandle | None = None
 
         self._is_replacement_overdue = False
@@ -250,8 +269,13 @@ class ObservedServer(Server):
 
         # Where the reports go, or None until the instance is registered.
         self._destination: tuple[ClientCore, Registration] | None = None
-        self._sends_load = True  # False if something other than the workers reports the load.
-        self._load_interval_s = REPORT_S  # Between two reports, as the registry last requested.
+
+        # False if something other than the workers reports the instance's load.
+        self._sends_load = True
+
+        # The time between two load reports, as the registry has last requested it.
+        self._load_interval_s = REPORT_S
+
         close_in_children(listener)
 
     async def watch(self) -> None:

@@ -109,19 +109,28 @@ class Observer:
         # The address of the ancestor that is the registrar, or None if a worker must be.
         self._parent = parent_registrars.get(hook_key(hook.name))
 
-        # Intercepts the stop signal. It runs again after each poll, because a program may replace
-        # the handler.
+        # A function that intercepts the stop signal. It runs again after each poll, because a
+        # program may replace the handler.
         self.hold_signal: Callable[[], object] = stop_signal.install
+
         if self._parent is not None:  # The ancestor receives the signal, and drains the instance.
             self.hold_signal = lambda: None
 
         self._link: Link | None = None
-        self._election: Election | None = None  # It stays None if the registrar is an ancestor.
+
+        # This worker's part in choosing a registrar. It stays None if the registrar is an ancestor.
+        self._election: Election | None = None
+
         self._lock = OsLock()  # Makes `leave` wait while the observer's thread joins an election.
-        self._started = Flag()  # Set when the server serves, or the observer leaves before that.
+
+        # A flag that is set when the server serves, or when the observer leaves before that.
+        self._started = Flag()
+
         self._is_leaving = False
         self._call_soon: CallSoon | None = None
-        self._pinged_s: float | None = None  # The ping that the event loop has yet to run, if any.
+
+        # The time of the ping that the event loop has yet to run, or None if there is none.
+        self._pinged_s: float | None = None
 
         self._target.note_start()
         if self._parent is None:
@@ -322,6 +331,8 @@ def leave_all(leaving: Iterable[Observer], *, drain: bool) -> None:
         has_ended.wait()
 
 
-observers: Final[list[Observer]] = []  # Those of this process that are not closed, oldest first.
+# The observers of this process that are not closed, oldest first.
+observers: Final[list[Observer]] = []
+
 stop_signal: Final = StopSignal(lambda: leave_all(observers.copy(), drain=True))
 after_fork(observers.clear)

@@ -14,8 +14,11 @@ from waypost._base.os.forks import after_fork, close_in_children
 from waypost._base.protocol.routing.readiness import REASONS
 from waypost._client.lifecycle.sockets import open_ready_port
 
-_REQUEST_S: Final = 5.0  # A probe sends its request at once.
-_HEAD_BYTES_MAX: Final = 16_384  # Allows for the cookies of a browser.
+_REQUEST_S: Final = 5.0  # The time limit for receiving a request. A probe sends it at once.
+
+# The maximum size of a request, which allows for a browser's cookies.
+_HEAD_BYTES_MAX: Final = 16_384
+
 # Above this number, the oldest connection is closed, so idle ones cannot keep a probe out.
 _CONNECTIONS_MAX: Final = 64
 

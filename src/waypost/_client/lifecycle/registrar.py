@@ -49,7 +49,9 @@ class Predecessor(NamedTuple):
     """The instance that another worker has registered, and that this process continues."""
 
     id: str
-    incarnation: int  # 0 if that worker had not registered the instance yet.
+
+    # The incarnation of the instance, or 0 if that worker had not registered it yet.
+    incarnation: int
 
 
 class Registrar:
@@ -69,17 +71,27 @@ class Registrar:
 
         self.core: ClientCore | None = None
         self.registration: Registration | None = None
-        self.readiness: ReadyState = "unregistered"  # The registry's latest response.
-        self.is_refused = False  # A refusal was reported, and no registration has succeeded since.
+
+        # The registry's latest response about the instance.
+        self.readiness: ReadyState = "unregistered"
+
+        # Whether a refusal was reported, and no registration has succeeded since.
+        self.is_refused = False
+
         # The instance that the next registration continues. A process that takes over from another
         # worker sets it before the first `update`.
         self.predecessor: Predecessor | None = None
-        self.ending: Ending | None = None  # `Lifecycle.stop` sets it, and `leave` acts on it.
+
+        # How the lifecycle ends. `Lifecycle.stop` sets it, and `leave` acts on it.
+        self.ending: Ending | None = None
 
         # The settings that `_apply` has last seen. If it is empty, `_apply` tries again.
         self._applied: dict[str, Any] = {}
-        self._is_announced = False  # Refers to the current registration. A refusal resets it.
-        self._following: asyncio.Task[None] | None = None  # Updates `readiness`.
+
+        # Whether the current registration has been announced. A refusal resets it.
+        self._is_announced = False
+
+        self._following: asyncio.Task[None] | None = None  # The task that updates `readiness`.
         self._check_log: asyncio.Task[None] | None = None
         # The event loop time at which the registry last refused the instance for good.
         self._refused_at_s: float | None = None

@@ -33,15 +33,23 @@ class Server:
 
     def __init__(self, settings: InstanceSettings, listening: Listening | None = None) -> None:
         self.settings = settings
-        self.listening: Listening | None = listening  # None until the server accepts requests.
-        self.changed = asyncio.Event()  # To be set after a change of another attribute.
+
+        # The server's address, or None until it accepts requests.
+        self.listening: Listening | None = listening
+
+        self.changed = asyncio.Event()  # The event to set after a change of another attribute.
         self.why_waiting = ""  # Why the server has no address yet.
         self.why_unable = ""  # Why the server cannot serve requests, or "" if it can.
         self.library = ""  # The name of the server library, if Waypost's code runs inside it.
         self.crash = ""  # How the server has crashed, if it has.
-        self.is_frozen = False  # All of the server's workers have stopped responding.
-        self.other_ports: tuple[int, ...] = ()  # Only if the registered port was a guess.
-        self.claim: Claim | None = None  # Only for a deployed replica.
+        self.is_frozen = False  # Whether all of the server's workers have stopped responding.
+
+        # The program's other ports, if the registered one was a guess.
+        self.other_ports: tuple[int, ...] = ()
+
+        # The claim that decides when a deployed replica may use its instance id, or None for any
+        # other server.
+        self.claim: Claim | None = None
 
     @property
     def is_registrable(self) -> bool:

@@ -94,7 +94,10 @@ class InstanceSettings(NamedTuple):
     name: str
     options: dict[str, Any]
     variables: dict[str, Any]
-    own_tags: tuple[str, ...] = ()  # Added by the server, such as the queues of a Celery worker.
+
+    # The tags that the server adds, such as the queues of a Celery worker.
+    own_tags: tuple[str, ...] = ()
+
     own_meta: dict[str, str] | None = None
 
     def get(self, key: str, default: Any = None) -> Any:

@@ -86,10 +86,10 @@ def cpu_time(pid: int) -> float:
 class Listening(NamedTuple):
     """The address on which a server listens, which may differ from the one that consumers call."""
 
-    host: str  # "" if the socket listens on all addresses.
-    port: int  # 0 for a Unix socket.
+    host: str  # The bound address, or "" if the socket listens on all addresses.
+    port: int  # The bound port, or 0 for a Unix socket.
     is_tls: bool = False
-    protocol: str = ""  # "http" or "grpc", if a hook knows it.
+    protocol: str = ""  # The protocol, "http" or "grpc", if a hook knows it.
 
     @property
     def is_private(self) -> bool:

@@ -69,7 +69,10 @@ class StopSignal:
         self._drained = Flag()
         # The handler of SIGTERM after the last installation, to notice when it is replaced.
         self._installed_handler: object = None
-        self._has_console_handler = False  # The handler for Windows, which no server replaces.
+
+        # Whether the handler for Windows is installed. No server replaces that one.
+        self._has_console_handler = False
+
         self._pid = 0  # The process that has installed the handler. A forked child needs its own.
         # Returns True if the server got the signal too early, before `install`.
         self.is_stopping: Callable[[], bool] = lambda: False

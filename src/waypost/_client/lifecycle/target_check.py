@@ -109,7 +109,8 @@ class HookedService:
 
 
 _hooks: Final[WeakSet[HookedService]] = WeakSet()
-# By the name of each hook. It lets most calls pass after one lookup.
+
+# The full name for the name of each hook, which lets most calls pass after one lookup.
 _full_names: Final[dict[str, str]] = {}
 
 

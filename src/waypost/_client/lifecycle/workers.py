@@ -43,7 +43,10 @@ class SharedInstance(msgspec.Struct, array_like=True):
 
     id: str = ""
     incarnation: int = 0
-    registered_by: int = 0  # The process id of the latest registrar that has registered it.
+
+    # The process id of the latest registrar that has registered the instance.
+    registered_by: int = 0
+
     # The address and the secret with which observers connect to the registrar.
     channel: tuple[str, str] = ("", "")
     supervisor: int | None = None  # The `supervisor_id` of the registrar.
@@ -58,7 +61,9 @@ class Workers(ABC):
     is_shared: bool  # Whether other processes can serve the same instance.
 
     @abstractmethod
-    def read(self) -> SharedInstance | None: ...
+    def read(self) -> SharedInstance | None:
+        """Return the instance, or None if there is none."""
+        ...
 
     @abstractmethod
     def note(self, instance: SharedInstance | None) -> None:

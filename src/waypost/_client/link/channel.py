@@ -55,7 +55,9 @@ RETIRE_S: Final = 1.0
 # clients exit without opening a second connection.
 SPREAD_S: Final = 2.0
 
-CLOSE_S: Final = 1.0  # How long `close` waits to send buffered data. It must not delay an exit.
+# How long `close` waits for buffered data to be sent. The timeout is short so that closing the
+# client does not delay process exit.
+CLOSE_S: Final = 1.0
 
 # Whether a wait for a connection raises an error once every address has failed.
 GiveUp = Literal["always", "if_never_connected", "never"]
@@ -95,13 +97,17 @@ class Channel:
 
         # Information from the registry
         self.cluster = ""
-        self.seen: Revision = 0  # The highest revision so far. Reads must not return older data.
+
+        # The highest revision that this client has seen. Reads must not return older data.
+        self.seen: Revision = 0
+
         # The latest rejection of the connection string since the last successful connection.
         self.refusal: Unavailable | None = None
 
         # The state of the connection
 
-        # Unlike `connection`, this keeps a closed connection until `_run` handles its loss.
+        # The latest connection. Unlike `connection`, this keeps a closed one until `_run` handles
+        # its loss.
         self._latest_connection: NodeConnection | None = None
 
         self.disconnected_at = self._loop.time()
@@ -117,7 +123,9 @@ class Channel:
             known = known_addresses(options.registry)
             self._failover.recall(known, former_members(options.registry))
         self._remembered = set(self._failover.addresses).difference(self._given)
-        # Surrounds the current attempt, without a deadline, so that any task can interrupt it.
+
+        # A timeout without a deadline around the current attempt, so that any task can interrupt
+        # it.
         self._attempt_timeout: asyncio.Timeout | None = None
 
         self._has_skipped_first_node = False
@@ -125,7 +133,9 @@ class Channel:
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
         self._old_connections: set[NodeConnection] = set()
-        # Done from a call of `leave` until that has been handled. Its result is `if_replaced`.
+
+        # A future that is done from a call of `leave` until that has been handled. Its result is
+        # `if_replaced`.
         self._leave_request: asyncio.Future[bool] = self._loop.create_future()
 
         self._spread_timer: asyncio.TimerHandle | None = None

@@ -55,11 +55,11 @@ from waypost.errors import (
 # the node's limit is for the few requests without flow control, such as a login.
 UNDER_WAY_MAX: Final = wire.TASKS_MAX - 4
 
-ID_MAX: Final = 2**32 - 1  # The frame header has 32 bits for the id.
+ID_MAX: Final = 2**32 - 1  # The largest frame id that fits the 32-bit field of the frame header.
 
-# Multiplies the connect timeout. When a node fails, all of its clients reconnect at once, and their
-# TLS handshakes queue up on the remaining nodes. The longer timeout lets a client wait for its turn
-# instead of starting over.
+# The factor by which the connect timeout is multiplied for TLS connections. When a node fails, all
+# of its clients reconnect at the same time, and their TLS handshakes queue up on the remaining
+# nodes. The longer timeout lets a client wait for its turn instead of starting over.
 TLS_TIMEOUT_FACTOR: Final = 3
 
 # `_response_timeout` splits a timeout into this many consecutive timers. If this process stalls,
@@ -86,9 +86,10 @@ _EVENTS: Final = frozenset(
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
 
-# Receives a watch event as the frame kind, the watch id and the body.
+# A callback for watch events, which receives the frame kind, the watch id and the body.
 FrameHandler = Callable[[int, int, bytes], None]
-# Receives a write response as the connection, the frame kind, the id and the body.
+
+# A callback for write responses, which receives the connection, frame kind, id and body.
 OnWritten = Callable[["NodeConnection", int, int, bytes], None]
 
 
@@ -109,6 +110,7 @@ class ClientOrigin:
         self._last_id = 0
 
     def next_id(self) -> int:
+        """Return a frame id that this client has not used before."""
         assert self._last_id < ID_MAX, (
             "The client has used all 2**32 - 1 frame ids. Open a new client."
         )
@@ -127,16 +129,28 @@ class NodeConnection(asyncio.Protocol):
     def __init__(self, address: Address, origin: ClientOrigin) -> None:
         loop = asyncio.get_running_loop()
         self.address = address
-        self.registry = origin.registry  # The connection string as it was at the time of opening.
+
+        # The connection string as it was when this connection was opened.
+        self.registry = origin.registry
+
         self.next_id = origin.next_id
         self.opened_at = loop.time()
-        self.closed: asyncio.Future[str] = loop.create_future()  # Its result is the reason.
-        self.lease_ms = 0  # Of the session that this connection keeps alive, or 0 without one.
+
+        # A future that resolves to the close reason when the connection closes.
+        self.closed: asyncio.Future[str] = loop.create_future()
+
+        # The lease of the session that this connection keeps alive, or 0 if there is none.
+        self.lease_ms = 0
 
         # Information from the node
-        self.welcome: wire.Welcome  # The attribute does not exist before the handshake's response.
-        self.is_going_away = False  # The node has asked the client to move to another node.
-        self.redirect_address = ""  # A less loaded node, if this node has recommended one.
+
+        # The node's response to the handshake. The attribute does not exist until it arrives.
+        self.welcome: wire.Welcome
+
+        self.is_going_away = False  # Whether the node has asked the client to move to another node.
+
+        # The address of a less loaded node, if this node recommended one.
+        self.redirect_address = ""
 
         # Callbacks, which the users of the connection replace
         self.on_data: Callable[[], None] = _ignore
@@ -167,7 +181,10 @@ class NodeConnection(asyncio.Protocol):
 
         # Requests that wait for a response
         self._requests: dict[int, asyncio.Future[bytes]] = {}
-        self._drains: set[asyncio.Future[bytes]] = set()  # The drain requests in `_requests`.
+
+        # The futures in `_requests` that belong to drain requests.
+        self._drains: set[asyncio.Future[bytes]] = set()
+
         self._write_ids: set[int] = set()
         self._request_slots = asyncio.Semaphore(UNDER_WAY_MAX)
 
@@ -229,6 +246,7 @@ class NodeConnection(asyncio.Protocol):
 
     @property
     def is_open(self) -> bool:
+        """Whether the connection is established and not closing."""
         return self._transport is not None and not self._why
 
     @property

@@ -29,18 +29,18 @@ from waypost._base.protocol.access.addresses import ADDRESSES_MAX, Address
 from waypost._base.protocol.access.connection_string import add_advice
 from waypost.errors import Unavailable, with_cause
 
-# Between reconnection attempts. With the cap, clients reconnect within seconds even after a long
-# outage.
+# The backoff between reconnection attempts. The delay is capped so that clients reconnect within
+# seconds even after a long outage.
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000)
 
 # The longest delay after a node has refused the login. Such an attempt costs the node a TLS
 # handshake, unlike an attempt that does not reach it.
 REFUSED_CAP_MS: Final = 5_000
 
-# Between the attempts of a connected client to find a node that has a quorum. Each attempt costs a
-# TLS handshake, so the delay grows. When the other nodes regain their quorum, the lease of the
-# client's session starts again, and the client must find them before it ends. The cap is therefore
-# half of the default lease.
+# The backoff between the attempts of a connected client to find a node that has a quorum. Each
+# attempt costs a TLS handshake, so the delay grows. When the other nodes regain their quorum, the
+# lease of the client's session starts again, and the client must find them before it ends. The cap
+# is therefore half of the default lease.
 SEARCH_BACKOFF: Final = Backoff(base_ms=500, cap_ms=5_000)
 
 # The random share of a delay between handshakes. Full jitter would double their rate.
@@ -58,7 +58,7 @@ TIMEOUT_DOUBLINGS: Final = 3
 class Attempt(msgspec.Struct, frozen=True, gc=False):
     address: Address
     wait_ms: int
-    timeout_factor: int  # Multiplies the connect timeout.
+    timeout_factor: int  # The factor by which to multiply the connect timeout.
 
 
 class NodeFailover:
@@ -71,11 +71,17 @@ class NodeFailover:
         self._order = _shuffled(addresses, random)
         self._at = 0
         self._failures = 0
-        self._was_busy = False  # A TLS handshake has timed out since the last stable connection.
-        # The last failed attempt reached a node, which refused the login.
+
+        # Whether a TLS handshake has timed out since the last stable connection.
+        self._was_busy = False
+
+        # Whether the last failed attempt reached a node, which refused the login.
         self._was_refused = False
+
         self.whys: dict[Address, str] = {}  # The latest reason for each address that has failed.
-        self._delay_max_ms = REFUSED_CAP_MS  # `limit_delay` lowers it for a short lease.
+
+        # The upper limit for every delay, which `limit_delay` lowers for a short lease.
+        self._delay_max_ms = REFUSED_CAP_MS
 
     @property
     def has_choice(self) -> bool:
@@ -175,6 +181,7 @@ class NodeFailover:
         self._at = self._order.index(address)
 
     def _advance_from(self, address: Address) -> None:
+        """Advance to the next address, if ``address`` is the current one."""
         if self._order[self._at] == address:
             self._at = (self._at + 1) % len(self._order)
 

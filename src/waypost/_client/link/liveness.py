@@ -66,7 +66,10 @@ class Liveness:
         self.last_received_at = now
         self.last_sent_at = now
         self.last_ping_at = now
-        self.expects_data = False  # The client has asked for something since it last received data.
+
+        # Whether the client has asked for something since it last received data.
+        self.expects_data = False
+
         self.is_leader = False  # The node's latest report of `Welcome.is_leading`.
 
         self._ping_ms = wire.PING_MS
@@ -131,6 +134,7 @@ class Liveness:
         return self._silence_s(now) >= self._silent_pings * self._ping_ms / 1000
 
     def is_dead(self, now: float) -> bool:
+        """Return True if the silence has lasted for ``deadline_ms``."""
         return self._silence_s(now) >= self._deadline_ms / 1000
 
     def double_silence_limit(self) -> None:

@@ -38,7 +38,9 @@ MOVE_WITHIN_S: Final = 0.1
 
 # The pauses before each time that the client asks whether a late leader has been replaced.
 ELECTION_WAITS_S: Final = (0, 0.05, 0.1, 0.2, 0.4)
-# The time for all of those questions, so that they do not delay the search after a silence.
+
+# The time limit for asking whether a late leader has been replaced, so that the questions do not
+# delay the search after a silence.
 REPLACE_WITHIN_S: Final = 1.25
 
 
@@ -55,7 +57,7 @@ class NodeSearch:
         self._connect = connect
         self._random = random
         self._loop = asyncio.get_running_loop()
-        self._failures = 0  # Consecutive searches that have found no node.
+        self._failures = 0  # The number of consecutive searches that have found no node.
         self._last_failed_at = 0.0
 
     def reset(self) -> None:

@@ -42,10 +42,10 @@ from waypost._client.link.node_search import parse_node_addresses
 from waypost._client.settings.options import CONNECT_TIMEOUT_S
 from waypost.errors import Invalid, WaypostError
 
-# Former members are kept, because the node that no longer lists them may be the stale one.
+# How many former members are kept. The node that no longer lists them may be the stale one.
 FORMER_MAX: Final = 8
 
-# Written by `waypost serve --install`.
+# The unit that `waypost serve --install` writes.
 NODE_UNIT: Final = Path("/etc/systemd/system/waypost.service")
 
 

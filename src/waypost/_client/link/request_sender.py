@@ -22,13 +22,21 @@ from waypost._client.link.connection import NodeConnection
 from waypost._client.link.failover import describe_failures
 from waypost.errors import Overloaded, TimedOut, Unavailable
 
-# The first retry is immediate. The delays are short, so that many attempts fit within the timeout.
+# The backoff between retries. The first retry is immediate. The delays are short so that many
+# attempts fit within the request timeout.
 BACKOFF: Final = Backoff(base_ms=100, cap_ms=200)
 
-# The retry budget, in tokens. Each retry costs one.
-EARNED_PER_REQUEST: Final = 0.2  # Limits the extra load from retries to 20%, as in Finagle.
-TOKENS_MAX: Final = 30.0  # Limits the burst of retries after a quiet period.
-TOKENS_PER_S: Final = 3.0  # A steady refill allows retries even if the client sends few requests.
+# The number of tokens that each request adds to the retry budget. This limits the extra load from
+# retries to 20%, as in Finagle.
+EARNED_PER_REQUEST: Final = 0.2
+
+# The maximum number of tokens in the retry budget. Each retry costs one token, so this value limits
+# the burst of retries after a quiet period.
+TOKENS_MAX: Final = 30.0
+
+# The number of tokens that are added to the retry budget every second. This steady refill allows
+# retries even if the client sends few requests.
+TOKENS_PER_S: Final = 3.0
 
 
 class RequestRetryBudget:

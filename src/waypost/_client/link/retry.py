@@ -13,7 +13,8 @@ from waypost.errors import Denied, Overloaded, ReadOnly, WaypostError
 MOVE_AFTER_MS: Final = 500
 
 
-# For writes and session attach requests. The minimum delay prevents a busy loop.
+# The backoff for retrying writes and session attach requests. The minimum delay prevents the
+# retries from turning into a busy loop.
 BACKOFF: Final = Backoff(base_ms=50, cap_ms=2_000, min_ms=25)
 
 
@@ -35,12 +36,15 @@ class Retry:
         random: Callable[[], float] = random,
     ) -> None:
         """Create a scheduler that calls ``work`` to retry and ``leave`` to fail over."""
-        self.failures = 0  # Consecutive ones.
+        self.failures = 0  # The number of consecutive failures.
         self.error: WaypostError | None = None
         self._work = work
         self._leave = leave
         self._random = random
-        self._since_ms = 0  # The first of those failures, or the last failover since then.
+
+        # The time of the first of the consecutive failures, or of the last failover since then.
+        self._since_ms = 0
+
         self._timer: asyncio.TimerHandle | None = None
 
     @property

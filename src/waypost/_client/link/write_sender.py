@@ -33,7 +33,9 @@ from waypost.errors import (
 from waypost.model import Revision
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
-_HEAD_BYTES: Final = 16  # Reserved in a batch for the frame header and the array header.
+# The number of bytes reserved for the frame header and array header in a batch.
+_HEAD_BYTES: Final = 16
+
 _UNKNOWN_OUTCOME: Final = (
     "The write may still be applied, so check the current state before retrying."
 )
@@ -58,9 +60,12 @@ class WriteBatch[T](msgspec.Struct, eq=False):
     id: int
     body: bytes
     tags: list[T]
-    # An earlier attempt has ended without a definite response, because it timed out or the sender
-    # stopped. The current attempt does not count, even if it still awaits its response.
+
+    # Whether an earlier attempt has ended without a definite response. That happens if the attempt
+    # times out or the sender stops. The current attempt is not included, even if it still awaits
+    # its response.
     may_be_applied: bool = False
+
     sent_at: float = 0.0  # The event loop time at which the batch was first sent.
 
     __repr__ = repr_without("body")  # A command can hold credentials.
@@ -82,7 +87,9 @@ class WriteWindow[T]:
         self._next_id = next_id
         self._waiting: list[_QueuedCommand[T]] = []
         self._in_flight: dict[int, WriteBatch[T]] = {}
-        self._made = 0  # The batches created so far, and so the `number` of the next one.
+
+        # The number of batches created so far, which is the `number` of the next batch.
+        self._made = 0
 
     def __len__(self) -> int:
         """Return the number of unacknowledged batches."""
@@ -186,7 +193,10 @@ class WriteSender:
         self._window: WriteWindow[asyncio.Future[Written]] = WriteWindow(channel.identity.next_id)
         self._connection: NodeConnection | None = None
         self._is_open = False
-        self._refused: dict[int, _Batch] = {}  # They failed temporarily, and wait for a retry.
+
+        # The batches that failed temporarily and are waiting for a retry.
+        self._refused: dict[int, _Batch] = {}
+
         self._loop = asyncio.get_running_loop()
 
     # Submitting commands

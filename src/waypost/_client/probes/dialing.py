@@ -14,9 +14,12 @@ from waypost._base.net.host_names import HostNames, try_each
 from waypost._base.net.ip import Address, is_loopback, read_address
 from waypost.errors import Rejected
 
-_NAME_TTL_S: Final = 5.0  # Lookups are cached briefly, so that changes of DNS take effect quickly.
-# The open or recent connections to one address, so that checks cannot be used to flood it.
+# How long a lookup is cached. It is short, so that changes of DNS take effect quickly.
+_NAME_TTL_S: Final = 5.0
+
+# The most open or recent connections to one address, so that checks cannot be used to flood it.
 _CONNECTIONS_MAX: Final = 256
+
 _RECENT_S: Final = 1.0
 
 _METADATA: Final = frozenset(map(IPv4Address, (
@@ -52,7 +55,8 @@ class NotDialled(Rejected):
 
     def __init__(self, message: str, *, is_busy: bool = False) -> None:
         super().__init__(message)
-        # The cause is a limit on connections or lookups, not a blocked address.
+
+        # True if the cause is a limit on connections or lookups, and not a blocked address.
         self.is_busy = is_busy
 
 

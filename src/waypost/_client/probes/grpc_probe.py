@@ -21,12 +21,18 @@ from waypost._base.protocol.health_checks import Check, CheckStatus
 from waypost._client.probes.probe_result import ProbeResult
 
 ALPN: Final = "h2"
-# Also for a message. It bounds memory use, and is well above HTTP/2's default of 16 KiB.
+
+# The maximum size of a frame or message. The limit bounds memory use, and is well above HTTP/2's
+# default maximum frame size of 16 KiB.
 FRAME_BYTES_MAX: Final = 64 * 1024
-# A normal response has only a few frames, but a server might never stop sending them.
+
+# The maximum number of frames to read per probe. A normal response has only a few frames. The limit
+# protects against a server that never stops sending frames.
 FRAMES_MAX: Final = 64
 
-_FRAME_HEAD_BYTES: Final = 9  # The length (3 bytes), the type, the flags and the stream (4 bytes).
+# The length (3 bytes), the type, the flags and the stream (4 bytes) of an HTTP/2 frame.
+_FRAME_HEAD_BYTES: Final = 9
+
 _STATUS_FIELD: Final = 0x08  # The protobuf tag of the status in a response, omitted for status 0.
 
 # Frame types

@@ -23,24 +23,30 @@ from waypost._client.probes.probe_result import ProbeResult
 from waypost.errors import Invalid
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
-HEAD_BYTES_MAX: Final = 16 * 1024  # Common HTTP servers have similar limits.
-# Servers normally send at most two informational (1xx) responses, but one might never stop.
+# The maximum size of the status line and headers. Common HTTP servers use similar limits.
+HEAD_BYTES_MAX: Final = 16 * 1024
+
+# The maximum number of informational (1xx) responses per request. Servers normally send at most
+# two. The limit protects against a server that never stops sending them.
 INTERIM_RESPONSES_MAX: Final = 8
 
-# Leaves room for the overhead of chunked encoding, but not for endless chunk extensions or
-# trailers.
+# The maximum number of bytes to read from a response. The limit leaves room for the overhead of
+# chunked encoding, but protects against a server that sends endless chunk extensions or trailers.
 _RESPONSE_BYTES_MAX: Final = HEAD_BYTES_MAX + 2 * OUTPUT_BYTES_MAX
 
 _REDIRECTS: Final = (301, 302, 303, 307, 308)
 # These redirects keep the method. After the others, any method but HEAD becomes GET.
 _SAME_METHOD: Final = (307, 308)
-_HOST_NOT_ALLOWED: Final = (400, 403, 421)  # The statuses of Django, Rails and RFC 9110.
+
+# The statuses for a host that a server does not allow, in Django, Rails and RFC 9110.
+_HOST_NOT_ALLOWED: Final = (400, 403, 421)
 
 # The headers of a check that also go to another origin after a redirect. Any other header may hold
 # a credential, as X-Api-Key does.
 _PUBLIC_HEADERS: Final = frozenset(("accept", "content-type", "user-agent"))
 
-_URL_SAFE: Final = "!#$%&'()*+,/:;=?@[]~"  # Valid in a URL, so `quote` must keep them.
+# The characters that `quote` must keep, because they are valid in a URL.
+_URL_SAFE: Final = "!#$%&'()*+,/:;=?@[]~"
 
 
 def request_of(check: Check) -> bytes:
@@ -109,7 +115,7 @@ class HttpResponseReader:
         self._reader.expect(check.method.encode())
         self._received = 0
         self._interim_responses = 0
-        self._head: Response | None = None  # Of the final response.
+        self._head: Response | None = None  # The head of the final response.
         self._body = b""
 
     @property

@@ -22,7 +22,8 @@ from waypost._client.probes.dialing import NotDialled, ProbeDialer
 from waypost._client.probes.probe_result import ProbeResult
 lazy from waypost._client.probes.script_probe import Scripts
 
-# Ends redirect loops. Go's HTTP client, which Consul uses, has the same limit.
+# The maximum number of redirects per probe, which prevents endless redirect loops. The value
+# matches the limit of Go's HTTP client, which Consul uses.
 REDIRECTS_MAX: Final = 10
 
 
@@ -52,10 +53,10 @@ class _Server(NamedTuple):
 class _Progress(msgspec.Struct):
     """How far a probe has come. It is read only to build the result after a timeout or an error."""
 
-    has_connected: bool = False  # Some request of the probe has established its connection.
+    has_connected: bool = False  # Whether any request of the probe has established its connection.
     stage: str = ""  # The step that the latest request has reached, for the output of a failure.
     redirect: str = ""  # A note for the output if the latest request followed a redirect.
-    reader: ResponseReader | None = None  # Of the latest response. A TCP check has none.
+    reader: ResponseReader | None = None  # The parser of the latest response. A TCP check has none.
 
     def describe(self, check: Check, failure: str) -> str:
         return f"{_title(check)}{self.redirect}: {failure} while {self.stage}."
@@ -168,8 +169,9 @@ class Probes:
 
 class TlsContexts:
     def __init__(self) -> None:
-        # By (skips verification, is for gRPC).
+        # The context for each pair of (skips verification, is for gRPC).
         self._contexts: dict[tuple[bool, bool], ssl.SSLContext] = {}
+
         # Lets the probes that begin together share one loading of the system's certificates.
         self._creating = asyncio.Lock()
 

@@ -19,21 +19,34 @@ class ProbeResult(msgspec.Struct, frozen=True, gc=False):
 
     status: CheckStatus
     output: str
-    # The probe timed out. Critical checks that time out have a separate concurrency limit, so that
-    # they cannot delay other checks.
+
+    # True if the probe timed out. Critical checks that time out are subject to a separate
+    # concurrency limit, so that they cannot delay other checks.
     is_slow: bool = False
-    is_refused: bool = False  # The target refused the connection, so its machine is up.
-    is_forbidden: bool = False  # This node may not connect to the target, so its health is unknown.
-    is_busy: bool = False  # Skipped, because too many connections to the target's host are open.
-    # The probe timed out or lost its connection, which may be the node's own fault.
+
+    # Whether the target refused the connection, which shows that its machine is up.
+    is_refused: bool = False
+
+    # Whether this node is not allowed to connect to the target. The target's health is unknown in
+    # that case.
+    is_forbidden: bool = False
+
+    # Whether the probe was skipped because too many connections to the target host are open.
+    is_busy: bool = False
+
+    # Whether the probe timed out or lost its connection, which may be the node's own fault.
     is_unreachable: bool = False
-    # No connection was established, so the route may have failed instead of the target. That
-    # includes a refusal, which a firewall can send, and an alias whose target is suspect.
+
+    # Whether no connection was established, so the route may have failed instead of the target.
+    # That includes a refusal, which a firewall can send, and an alias whose target is suspect.
     is_silent: bool = False
-    # The status is the target's own: an HTTP status, a gRPC status or an exit code.
+
+    # Whether the status is the target's own: an HTTP status, a gRPC status or an exit code.
     is_answered: bool = False
-    # The check of a redirect's target, which gives the final result.
+
+    # The check of a redirect's target, which must be run to get the final result.
     elsewhere: Check | None = None
+
     http_status: int = 0
     # The part of the output that explains how to fix the check. It never quotes the response.
     advice: str = ""

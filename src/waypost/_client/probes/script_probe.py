@@ -26,11 +26,15 @@ from waypost._base.protocol.health_checks import Check, CheckStatus
 from waypost._client.probes.probe_result import ProbeResult
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
-CONCURRENCY_MAX: Final = 32  # Each running script needs a process and a thread.
-PRINTED_BYTES_MAX: Final = 1 << 20  # A script with endless output would keep the event loop busy.
+# The maximum number of concurrent scripts. Each running script needs a process and a thread.
+CONCURRENCY_MAX: Final = 32
 
-# The wait for the output pipe to close is short, because the script's children may keep it open
-# indefinitely.
+# The maximum number of bytes to read from a script's output. The limit prevents a script with
+# endless output from keeping the event loop busy.
+PRINTED_BYTES_MAX: Final = 1 << 20
+
+# How long to wait for a script's output pipe to close. The script's child processes may keep the
+# pipe open indefinitely, so the timeout is short.
 LINGER_S: Final = 0.5
 
 _STATUSES: Final[dict[int, CheckStatus]] = {0: "passing", 1: "warning"}

@@ -40,7 +40,10 @@ class AttachState(Enum):
     NOT_NEEDED = auto()  # No instance with a TTL is registered yet, so the session has no lease.
     DETACHED = auto()  # An ATTACH request is needed, also after a new connection or a failure.
     ATTACHING = auto()  # An ATTACH request with the current lease is in flight.
-    ATTACHING_OLD_LEASE = auto()  # The lease was shortened meanwhile. The next state is DETACHED.
+
+    # The lease was shortened while the request was in flight. The next state is DETACHED.
+    ATTACHING_OLD_LEASE = auto()
+
     ATTACHED = auto()  # The node has accepted the current lease. A shorter one leads to DETACHED.
 
 

@@ -65,7 +65,9 @@ RegistrationState = Literal[
     "pending", "registered", "leaving", "left", "superseded", "refused", "disabled"
 ]
 """The state of a registration. See ``Registration.state``."""
-HOST_TO_FIND: Final = "to-be-found"  # Replaced by the local address of the first connection.
+
+# A placeholder host, which is replaced by the local address of the first connection.
+HOST_TO_FIND: Final = "to-be-found"
 
 # These codes mean that an instance has already been removed or replaced.
 _GONE: Final = (UnknownService.code, UnknownInstance.code, Superseded.code)
@@ -82,9 +84,16 @@ class DesiredInstance:
         checks: tuple[Check, ...] | None = None,
     ) -> None:
         # What the registry should store
-        self.instance = instance  # Its incarnation is 0 until the registry has assigned one.
-        self.session = session  # "" for a permanent instance.
-        self.checks = checks  # The complete list, or None if the provider never specified any.
+
+        # The instance to register. Its incarnation is 0 until the registry has assigned one.
+        self.instance = instance
+
+        # The session that keeps the instance registered, or "" for a permanent instance.
+        self.session = session
+
+        # The complete list of health checks, or None if the provider never specified any.
+        self.checks = checks
+
         self.health: Health = health
         self.why = ""  # The provider's reason for `health`.
         # Why the process cannot serve requests, such as a blocked event loop, or "" if it can.
@@ -96,8 +105,11 @@ class DesiredInstance:
         # The parts that the client fills in once it is connected
         self.has_default_host = instance.host == HOST_TO_FIND
         self.has_default_id = False
-        self.name = instance.service  # As the program wrote it. Its checks send it as `Host`.
-        # If so, the first connection computes the full service name again from `name`.
+
+        # The service's name as the program wrote it, which its checks send as `Host`.
+        self.name = instance.service
+
+        # Whether the first connection must compute the full service name again from `name`.
         self.is_namespace_assumed = False
 
         # The progress of sending. A command is due while ``version`` exceeds ``acknowledged``.
@@ -105,20 +117,27 @@ class DesiredInstance:
         # The last `version` that the registry has stored, or 0 if it may lack the instance.
         self.acknowledged = 0
         self.in_flight: Due | None = None  # The command that awaits its outcome.
-        self.has_been_sent = False  # A command was sent that may have registered the instance.
+
+        # Whether a command was sent that may have registered the instance.
+        self.has_been_sent = False
 
         # What the registry has reported apart from the outcomes of commands
-        self.rival_incarnation = 0  # Of another process that has registered the same id, or 0.
+
+        # The incarnation under which another process has registered the same id, or 0.
+        self.rival_incarnation = 0
+
         # The latest revision at which the instance was missing from the session, or 0. A response
         # with this or an earlier revision does not show that the instance is registered.
         self.missed_at: Revision = 0
 
         # The result
         self.state: RegistrationState = "pending"
-        self.error: WaypostError | None = None  # It has ended the registration.
+        self.error: WaypostError | None = None  # The error that ended the registration, if any.
         # The error for a permission that the token lacks, while the client keeps retrying.
         self.denial: WaypostError | None = None
-        # Whether such an error ends the registration instead, because a caller waits for it.
+
+        # Whether a denial ends the registration instead of being retried, because a caller waits
+        # for it.
         self.is_denial_final = False
 
     @property
@@ -160,14 +179,16 @@ class Due(msgspec.Struct, frozen=True, eq=False):
     desired: DesiredInstance
     version: int
     command: Register | RegisterChecked | Deregister
-    is_first: bool  # No earlier command can have registered the instance.
+    is_first: bool  # Whether no earlier command can have registered the instance.
 
 
 class NextStep(Enum):
     """What the session must do after the outcome of a command, besides sending due commands."""
 
     NOTHING = auto()
-    ATTACH_SESSION = auto()  # The registry does not know the session.
+
+    # The registry does not know the session, so the session must be attached again.
+    ATTACH_SESSION = auto()
 
 
 class DesiredState:
@@ -182,6 +203,7 @@ class DesiredState:
         return len(self._instances)
 
     def find(self, service: str, instance_id: str) -> DesiredInstance | None:
+        """Return the instance with this id, or None if this client does not own it."""
         return self._instances.get((service, instance_id))
 
     def add(self, desired: DesiredInstance) -> None:
@@ -473,7 +495,8 @@ def _command(desired: DesiredInstance) -> Register | RegisterChecked | Deregiste
     return RegisterChecked(register, complete_checks(desired.checks, named))
 
 
-_states: Final[WeakSet[DesiredState]] = WeakSet()  # Of all clients in this process.
+# The desired states of all clients in this process.
+_states: Final[WeakSet[DesiredState]] = WeakSet()
 
 
 def is_registered_here(service: ServiceName, port: int) -> bool:

@@ -34,8 +34,12 @@ from waypost.model import Instance
 
 log = SafeLogger("waypost.client")
 
-_OTHER_LOOPBACK: Final = "127.0.0.2"  # A server that is bound to 127.0.0.1 is not reachable here.
-_CONNECT_S: Final = 0.1  # The kernel accepts or refuses a connection to this machine immediately.
+# A second loopback address, at which a server that is bound to 127.0.0.1 is not reachable.
+_OTHER_LOOPBACK: Final = "127.0.0.2"
+
+# The timeout for a connection to this machine, which the kernel accepts or refuses immediately.
+_CONNECT_S: Final = 0.1
+
 # Linux lists each address here, followed by its interface, prefix length, scope and flags.
 _IPV6_ADDRESSES: Final = Path("/proc/net/if_inet6")
 # The flags of a temporary, deprecated or tentative address, from linux/if_addr.h.

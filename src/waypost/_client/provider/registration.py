@@ -349,13 +349,18 @@ class RegistrationRequest:
             )
         refuse_wildcard(host)
 
-        self._name = instance.service  # As in the program, without the default namespace.
+        # The service's name in the program, without the default namespace.
+        self._name = instance.service
+
         instance = validate_instance(instance)
         if id is None:
             instance = msgspec.structs.replace(instance, id=random_id(instance))
 
         self._client_loop = session.client_loop
-        self._checks = validate_checks(checks)  # None if the caller did not specify any.
+
+        # The health checks, or None if the caller did not specify any.
+        self._checks = validate_checks(checks)
+
         # Validate the checks now, so that errors are raised here and not in the background.
         complete_checks(self._checks or (), instance)
         self._health: Health = health
@@ -371,7 +376,9 @@ class RegistrationRequest:
         self._session = session
         self._instance = instance
         self._has_default_id = id is None
-        self._desired: DesiredInstance | None = None  # None until it has been added to the session.
+
+        # The desired state of the instance, once it has been added to the session.
+        self._desired: DesiredInstance | None = None
 
     def go_on_from(self, instance_id: str, incarnation: int) -> None:
         """Reuse the instance id and incarnation number of another worker process.

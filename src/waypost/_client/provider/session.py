@@ -43,8 +43,8 @@ log = SafeLogger("waypost.client")
 # are two attempts, because many programs register just before they start listening.
 VERIFY_AFTER_S: Final = (0.2, 2.0)
 
-# How long to skip these attempts after the node has reported that it cannot run a test. A node
-# limits its tests per second.
+# How long to skip the verification of new instances after the node has reported that it cannot run
+# a test. A node limits its tests per second.
 VERIFY_PAUSE_S: Final = 1.0
 
 # Part of the error with which a node refuses to test an address other than the one it sees.
@@ -54,8 +54,9 @@ _SEEN_ELSEWHERE: Final = "for a registration from"
 # because the registry evicts an instance whose port is closed.
 GOODBYE_S: Final = 1.0
 
-# After the registry restarts, a client has only one TTL to reconnect before its session expires. At
-# least this many attempts must fit into that time, in case one fails.
+# The minimum number of reconnection attempts within one session TTL. After the registry restarts, a
+# client has only one TTL to reconnect before its session expires. Several attempts must fit into
+# that time, in case one fails.
 ATTEMPTS_PER_LEASE: Final = 3
 
 _WAITING_DRAINS_MAX: Final = wire.TASKS_MAX // 2  # Other requests must not queue behind drains.
@@ -75,7 +76,9 @@ class ClientSession:
         timeout_s: float,
         registers: bool = True,
     ) -> None:
-        self.registers = registers  # If False, instances exist only in this client.
+        # False if registration is switched off. Instances then exist only in this client.
+        self.registers = registers
+
         self.client_loop = client_loop
         self.channel = channel
         self.namespace = views.namespace

@@ -37,14 +37,17 @@ from waypost.model import (
     written_name,
 )
 
-CREDENTIALS_MAX: Final = 256  # Per file. Rotations add entries, so the oldest ones are dropped.
+# The most credentials in a file. Rotations add entries, so the oldest ones are dropped.
+CREDENTIALS_MAX: Final = 256
 
 log = SafeLogger("waypost.client")
 
-UNKNOWN: Final = "?"  # For a namespace that the client has yet to learn. No real one has this name.
+# The placeholder for a namespace that the client has yet to learn. No real one has this name.
+UNKNOWN: Final = "?"
 
-# Before the first connection, "identity" only means that no argument or variable has chosen a
-# namespace. That connection changes the source to "connection string" if the string has one.
+# Where a namespace comes from. Before the first connection, "identity" only means that no argument
+# or variable has chosen one. That connection changes the source to "connection string" if the
+# string turns out to have a namespace.
 NamespaceSource = Literal["argument", "variable", "connection string", "identity"]
 
 
@@ -190,8 +193,11 @@ class DefaultNamespace:
     ) -> None:
         """Start with a namespace, or with None to use that of the identity."""
         self.source: NamespaceSource = source
-        self.is_final = False  # The client has connected, so no name can change any more.
-        # They run on the client loop at the first connection.
+
+        # Whether the client has connected, so that no name can change any more.
+        self.is_final = False
+
+        # Callbacks that run on the client loop at the first connection.
         self.on_final: list[Callable[[], None]] = []
 
         self._remembered = remembered

@@ -33,21 +33,38 @@ from waypost.model import Instance, qualified
 
 log = SafeLogger("waypost.client")
 
-TIMEOUT_S: Final = 5.0  # Leaves time for a failover or a leader election.
-CONNECT_TIMEOUT_S: Final = 1.0  # Short, so that a request has time to try several nodes.
+# The default request timeout, which leaves time for a failover or a leader election.
+TIMEOUT_S: Final = 5.0
+
+# The default timeout for connecting to one address. The timeout is short so that a request has time
+# to try several nodes.
+CONNECT_TIMEOUT_S: Final = 1.0
 
 
 class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     addresses: tuple[Address, ...]
-    registry: ConnectionString | None = None  # It includes the token, if there is one.
-    timeout_s: float = TIMEOUT_S  # For a request, including retries.
-    connect_timeout_s: float = CONNECT_TIMEOUT_S  # For one address.
-    cache_dir: Path | None = None  # None caches instances in memory only.
-    static: tuple[Instance, ...] | None = None  # For a client that runs without a registry.
+
+    # The parsed connection string, including the token if there is one.
+    registry: ConnectionString | None = None
+
+    timeout_s: float = TIMEOUT_S  # The time limit for a request, including retries.
+    connect_timeout_s: float = CONNECT_TIMEOUT_S  # The time limit for connecting to one address.
+
+    # The directory for cached instances, or None to cache them in memory only.
+    cache_dir: Path | None = None
+
+    # A fixed list of instances, for a client that runs without a registry.
+    static: tuple[Instance, ...] | None = None
+
     overrides: str = ""  # A static list whose services the client does not look up.
     registers: bool = True  # Whether the client sends its own instances to the registry.
-    reports_traffic: bool = True  # Whether it reports the counts and latencies of its calls.
-    namespace: str | None = ""  # The default one, "" for none, or None for that of the identity.
+
+    # Whether the client reports the counts and latencies of its calls.
+    reports_traffic: bool = True
+
+    # The default namespace, "" for none, or None to use the namespace of the identity.
+    namespace: str | None = ""
+
     namespace_source: NamespaceSource = "argument"
 
     @property

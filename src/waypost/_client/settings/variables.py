@@ -17,7 +17,8 @@ HOST_VARIABLE: Final = "WAYPOST_INSTANCE_HOST"
 READY_PORT_VARIABLE: Final = "WAYPOST_READY_PORT"
 NO_PATCH_VARIABLE: Final = "WAYPOST_NO_PATCH"
 NAMESPACE_VARIABLE: Final = "WAYPOST_NAMESPACE"
-# An empty variable cannot select no namespace, because it counts as unset.
+
+# The value that selects no namespace. An empty variable cannot, because it counts as unset.
 NO_NAMESPACE: Final = "/"
 
 VARIABLES: Final = (
