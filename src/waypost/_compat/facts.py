@@ -31,7 +31,7 @@ from waypost._compat.listings import (
 from waypost.model import Instance
 from waypost.model._limits import PORTS_MAX, TEXT_CHARS_MAX
 
-# The prefixes of a tag with the version. Kratos uses the first, Hertz and Kitex the second.
+# The prefixes of a tag with the version. Kratos uses the first, and Hertz and Kitex the second.
 _VERSION_TAGS: Final = ("version=", "version:")
 
 _PORT: Final = re.compile(r"[1-9][0-9]{,4}")

@@ -28,7 +28,7 @@ TAGS_ITEM: Final = "Tags"
 URLS_ITEM: Final = "TaggedAddresses"
 
 _WEIGHTS_PREFIX: Final = "weights:"  # The prefix of the item `weights:LISTED:REGISTERED`.
-PORT_PREFIX: Final = "port."  # Begins the metadata key for a named port.
+PORT_PREFIX: Final = "port."  # The prefix of the metadata key for a named port.
 
 # The prefixes of the keys that a listing can add. Nacos adds "kind", which holds the protocol.
 _REMOVABLE_PREFIXES: Final = ("version", "zone", "weight", "secure", "kind", PORT_PREFIX, ADDED_KEY)

@@ -135,7 +135,10 @@ class Driver:
         self.member = member
         self.applied = applied
         self.applied_bytes = 0  # The log bytes applied since this counter was last reset.
-        self.status = member.status  # As last reported, so its log indexes may be stale.
+
+        # The last status that the member reported. The log indexes in this status may be stale.
+        self.status = member.status
+
         self.is_over = False  # True once the driver has stopped executing steps.
         self._environment = environment
         self._machine = machine

@@ -18,14 +18,18 @@ from waypost._server.runtime.tasks import cancel_all
 from waypost._server.tenants import SharedLimit, is_address
 from waypost.errors import WaypostError
 
-TOKENS_MAX: Final = 8_192  # Far more than the programs of one machine have.
-LOOKUPS_MAX: Final = 64  # In flight at once. A short queue passes in one round trip.
+# The maximum number of remembered tokens, far more than the programs of one machine have.
+TOKENS_MAX: Final = 8_192
+
+# The maximum number of lookups in flight, which lets a short queue pass in one round trip.
+LOOKUPS_MAX: Final = 64
 
 # How long an unconfirmed token is not looked up again. A node that lags learns a new token in less
 # time.
 UNKNOWN_S: Final = 1.0
 
-_UNKNOWN_MAX: Final = 256  # Forgetting such a token costs only another lookup.
+# The maximum number of remembered unconfirmed tokens. Forgetting one costs only another lookup.
+_UNKNOWN_MAX: Final = 256
 
 
 class Accounts:

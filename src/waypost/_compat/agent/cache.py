@@ -39,24 +39,32 @@ from waypost._server.indexes import add_count, discard_from
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import account_at, tenant_of
 
-DNS_TOKEN_KEY: Final = b"dns"  # All DNS answers share it, because DNS clients have no tokens.
+# The `token_key` of all DNS answers, because DNS clients have no tokens.
+DNS_TOKEN_KEY: Final = b"dns"
 
-# For the token that the agent lends to clients without one. It is no hash, so that the entries are
-# still found if that token is replaced during an outage.
+# The `token_key` of the responses for the token that the agent lends to clients without one. It is
+# no hash, so that the entries are still found if that token is replaced during an outage.
 DEFAULT_TOKEN_KEY: Final = b"default"
 
-XDS_SUBJECT: Final = b"xds "  # A prefix. The subjects of the Consul API start with a slash.
-_ENTRY_BYTES: Final = 1_024  # The approximate memory of an entry, besides its subject and body.
+# The prefix of the subjects of xDS entries. The subjects of the Consul API start with a slash.
+XDS_SUBJECT: Final = b"xds "
+
+# The approximate memory that an entry uses in addition to its subject and body.
+_ENTRY_BYTES: Final = 1_024
 
 Key = tuple[bytes, bytes]  # The `token_key` and the `subject` of an entry.
 
 log = logging.getLogger("waypost.agent")
 
 FILE: Final = "cache"
-WRITE_BYTES_PER_S: Final = 256 << 10  # A large cache must not keep the disk busy.
+
+# The limit on the rate of writes to the file, so that a large cache does not keep a disk busy.
+WRITE_BYTES_PER_S: Final = 256 << 10
+
 _CHECKSUM_BYTES: Final = 4
 
-BYTES_MAX: Final = 10 << 20  # Fits the health entries of about 6,000 instances.
+# The maximum size of the cache, which fits the health entries of about 6,000 instances.
+BYTES_MAX: Final = 10 << 20
 
 # The time without a request after which an entry that cannot be refreshed is abandoned. A client
 # that logs in regularly leaves such entries behind with each of its tokens.
@@ -74,8 +82,9 @@ class Rank(enum.IntEnum):
     DISPOSABLE = 0  # A response that any made-up name yields, such as "not found".
     MINOR = 1  # A response that is not a lookup, such as the value of a KV key.
     LOOKUP = 2
-    # DNS clients cannot send a token, so they share a tenant with all anonymous HTTP clients. This
-    # rank keeps those clients from displacing the DNS answers.
+
+    # A lookup through DNS. DNS clients cannot send a token, so they share a tenant with all
+    # anonymous HTTP clients. This rank keeps those clients from displacing the DNS answers.
     DNS_LOOKUP = 3
 
 
@@ -97,15 +106,20 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     # How the entry is treated
     request: bytes = b""  # The request that refreshes the entry, or b"" if it is not refreshed.
     uses_default_token: bool = False
-    is_minor: bool = False  # See `Rank.MINOR`.
-    is_disposable: bool = False  # See `Rank.DISPOSABLE`.
-    is_saved: bool = True  # If False, the entry stays in memory only.
+    is_minor: bool = False  # True if the entry is not a lookup (see `Rank.MINOR`).
 
-    # Whether the entry is outdated. Each second, the node sends the agent an array of *change
-    # counters*. When a service changes, its counter advances.
-    counters: tuple[int, ...] = ()  # The positions in that array of the response's services.
-    # The values of those counters before the request was sent, or b"" to force a refresh. The entry
-    # is outdated once the current values differ from these.
+    # True if any made-up name yields such a response (see `Rank.DISPOSABLE`).
+    is_disposable: bool = False
+
+    # True if the entry is written to the file, and False if it stays in memory.
+    is_saved: bool = True
+
+    # The positions of the response's services in the array of *change counters*, which the node
+    # sends the agent each second. When a service changes, its counter advances.
+    counters: tuple[int, ...] = ()
+
+    # The values of the entry's `counters` before the request was sent, or b"" to force a refresh.
+    # The entry is outdated once the current values differ from these.
     stamp: bytes = b""
 
     fetched_s: float = msgspec.field(default_factory=time.monotonic)
@@ -168,7 +182,9 @@ class CacheFile:
         self._path = None if data_dir is None else data_dir / FILE
         self._next_write_s = 0.0
         self._writing: asyncio.Future[None] | None = None
-        self._has_failed = False  # Only the first of consecutive failures is logged.
+
+        # Whether the latest write failed, so that another failure is not logged.
+        self._has_failed = False
 
     def load(self, bytes_max: int) -> SavedCache | None:
         """Return the content of the file, or None if it is missing, damaged or too large."""
@@ -257,8 +273,11 @@ class Cache:
         """Load the cache from ``data_dir``, or keep it in memory if that is None."""
         # The token for each `Entry.token_key`, which refreshes need. Tokens are never saved.
         self.tokens: dict[bytes, str] = {}
-        self._entries: dict[Key, Entry] = {}  # Least recently used first.
-        self._entry_counts = Counter[bytes]()  # A token is forgotten with its last entry.
+        self._entries: dict[Key, Entry] = {}  # The entries, least recently used first.
+
+        # The number of entries for each token. A token is forgotten with its last entry.
+        self._entry_counts = Counter[bytes]()
+
         self._eviction = _EvictionOrder()
         self._file = CacheFile(data_dir)
 

@@ -55,14 +55,21 @@ from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.agent")
 
-PROBES_MAX: Final = 512  # Both at once and per second. This leaves most of a core free.
+# The limit on concurrent probes, and on probes per second, which leaves most of a core free.
+PROBES_MAX: Final = 512
 
 # How long a check keeps its status without a probe. It is three times the default timeout.
 SKIPPED_S: Final = 30.0
 
-BATCH_BYTES: Final = 64 << 10  # A node stores such a batch of reports in a few milliseconds.
-FAILED_MAX: Final = 16  # The failed checks that a heartbeat can name. They fit in one packet.
-_REPORT_BYTES: Final = 1_024  # Counted on top of a report's text, which caps a batch at 64 reports.
+# The maximum size of a batch of reports, which takes a node a few milliseconds to store.
+BATCH_BYTES: Final = 64 << 10
+
+# The maximum number of failed checks that a heartbeat names, which keeps it within one packet.
+FAILED_MAX: Final = 16
+
+# The bytes that each report counts on top of its text. This caps a batch at 64 reports.
+_REPORT_BYTES: Final = 1_024
+
 _NO_SLOT: Final = ProbeResult(
     "critical",
     "This check's owner has too many probes on the agent. Use longer intervals.",
@@ -91,7 +98,7 @@ class CheckTracker:
     def __init__(self, in_catalog: CheckState) -> None:
         # The check's definition, and the state that the catalog is known to have.
         self.in_catalog = in_catalog
-        self.finding: Finding | None = None  # The latest one, or None before the first.
+        self.finding: Finding | None = None  # The latest finding, or None before the first one.
         # Whether the check is critical only because its probes time out. The agent tracks this
         # itself, because the catalog may not receive every finding.
         self._has_only_timed_out = in_catalog.has_timed_out
@@ -263,8 +270,11 @@ class _RunningCheck:
         # not come from a regular probe of this task. The next regular result therefore replaces it
         # at once, regardless of the check's thresholds.
         self._is_status_provisional = True
-        # The results in a row that were better (positive) or worse (negative) than the status.
+
+        # The number of results in a row that were better (positive) or worse (negative) than the
+        # status.
         self._streak = 0
+
         # The start of the current series of skipped probes, or None if the latest probe ran.
         self._skipped_since_s: float | None = None
 

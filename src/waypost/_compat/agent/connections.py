@@ -154,8 +154,10 @@ class NodeConnections:
 
         # What a tunnel tells the node about the agent.
         self.own_address = advertise  # The address at which other machines reach this one.
-        # The configured value for that address, or "" to derive it from each connection.
+
+        # The configured value for `own_address`, or "" to derive the address from each connection.
         self._advertise = advertise
+
         self._connection_string = connection_string
         self._machine = machine
         self._namespace = namespace

@@ -45,8 +45,13 @@ from waypost._server.tenants import SharedLimit, account_at, describe, is_addres
 from waypost.errors import Overloaded, WaypostError
 
 LEAVE_S: Final = 15.0  # How long a request to leave waits. It covers a failover and an election.
-BLOCKING_MAX: Final = 8_192  # Each blocking query in progress holds a connection to the node.
-REQUESTS_MAX: Final = 2_048  # Other requests in progress. Only an outage holds this many.
+
+# The maximum number of blocking queries in progress. Each holds a connection to the node.
+BLOCKING_MAX: Final = 8_192
+
+# The maximum number of non-blocking requests in progress. It is only reached while an outage holds
+# them.
+REQUESTS_MAX: Final = 2_048
 
 # How long a request with a new token waits for its account, which leaves time to use the cache.
 ACCOUNT_S: Final = 0.25
@@ -55,7 +60,9 @@ ACCOUNT_S: Final = 0.25
 # use up the idle tunnels, so the next one may have to wait for a handshake.
 CROWDED: Final = IDLE_MAX
 
-_FILES_PER_REQUEST: Final = 2  # One connection from the client, and one to the node.
+# A request in progress has one connection from its client and one to the node.
+_FILES_PER_REQUEST: Final = 2
+
 _FORWARDED_HEADERS: Final[tuple[str, ...]] = ("accept", "x-consul-namespace", "x-consul-partition")
 
 

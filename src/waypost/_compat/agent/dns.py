@@ -48,16 +48,17 @@ from waypost._server.tenants import SharedLimit, account_at
 from waypost._server.transport.tls_listener import listen, listen_on_loopback
 from waypost.errors import Unavailable, WaypostError
 
-# The number of queries in a queue for which clients may wait, whether they are sent yet or not.
+# The maximum number of queries in a queue for which clients wait, whether sent yet or not.
 WAITING_MAX: Final = 1_024
 
-# The number of queries that a queue has sent. A node allows 256 slow requests per connection.
+# The maximum number of queries that a queue has in flight. A node allows 256 slow requests per
+# connection.
 IN_FLIGHT_MAX: Final = 240
 
 # How long an uncached query waits. The node may try two upstream servers, and glibc waits 5 s.
 TIMEOUT_S: Final = 4.5
 
-# The size of a forwarded query, which the cache stores too. It is the usual limit of EDNS.
+# The maximum size of a forwarded query, which the cache stores too. It is the usual limit of EDNS.
 QUERY_BYTES_MAX: Final = 1_232
 
 # The CPU time for reading queries in one iteration of the event loop, which suffices for hundreds.

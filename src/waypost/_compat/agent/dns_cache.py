@@ -55,7 +55,7 @@ class Exchange(msgspec.Struct, frozen=True, gc=False):
 
     query: Query
     response: AgentReply
-    cached: Entry | None  # What the cache had for the query.
+    cached: Entry | None  # The entry that the cache had for the query.
     node: NodeSnapshot
 
 

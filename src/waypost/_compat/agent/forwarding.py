@@ -10,7 +10,10 @@ from waypost._compat.agent.tunnels import Request
 from waypost._compat.consul.errors import ConsulError
 
 HOLD_S: Final = 5.0  # How long requests wait at the start of an outage. An election takes less.
-RETRY_S: Final = 0.2  # Avoids flooding a node that rejects a request.
+
+# The delay before a request is sent again, which avoids flooding a node that rejects it.
+RETRY_S: Final = 0.2
+
 TRAEFIK_PATH: Final = "/api/v1/traefik"
 
 # The routes of the REST API that an agent forwards, for clients that can have only one URL.

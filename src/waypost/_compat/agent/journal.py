@@ -50,7 +50,9 @@ _KINDS_BY_PATH: Final[dict[str, Kind]] = {
 }
 
 FILE: Final = "registrations"
-BYTES_MAX: Final = 16 << 20  # One tenant may use half, or about 10,000 registrations.
+
+# The maximum size of the journal. One tenant may use half, or about 10,000 registrations.
+BYTES_MAX: Final = 16 << 20
 
 _Key = tuple[Kind, str, str]  # The kind and id of an entry's subject, and its token.
 
@@ -68,7 +70,10 @@ class Entry(msgspec.Struct):
     is_inline: bool = False
     account: str = ""  # The identity or client address whose share of the journal this entry uses.
     is_pending: bool = True
-    attempts: int = 0  # Those that have failed with an error that may be temporary.
+
+    # The number of times that the request has failed with an error that may be temporary.
+    attempts: int = 0
+
     # The hash of the agent's default token, if the request failed because it had expired.
     expired_hash: bytes = b""
     arrived_s: float = msgspec.field(default_factory=time.monotonic)

@@ -53,10 +53,11 @@ log = logging.getLogger("waypost.agent")
 # responses to its heartbeats, which have the same interval.
 TICK_S: Final = 1.0
 
-# After a failover, all agents of a node refresh all of their entries.
+# The limit on refreshes. After a failover, all agents of a node refresh all of their entries.
 REFRESHES_PER_TICK: Final = 5
 
-REFRESH_BYTES_PER_S: Final = 512 << 10  # A large service that changes constantly must cost little.
+# The limit on refreshed data, so that a large service that changes constantly costs little.
+REFRESH_BYTES_PER_S: Final = 512 << 10
 
 # The delay before a failed refresh is repeated, so that other entries get their turn meanwhile.
 RETRY_TICKS: Final = 3
@@ -64,7 +65,8 @@ RETRY_TICKS: Final = 3
 # The age at which any entry is refreshed, because the change counters cover only services.
 AGE_S_MAX: Final = 300.0
 
-SCAN_S: Final = 10.0  # How often ages are checked. It is short compared with `AGE_S_MAX`.
+# How often the ages of the entries are checked. It is short compared with `AGE_S_MAX`.
+SCAN_S: Final = 10.0
 
 # How long an entry stays without a request. A connection pool can run for days on one lookup.
 UNUSED_S: Final = 7 * 86_400.0

@@ -27,7 +27,10 @@ class AgentNamespace:
         ``token_hash`` is the hash of the agent's token.
         """
         self._configured = configured
-        self.name = configured  # Empty if the agent has none, or no node has reported it yet.
+
+        # The namespace, or "" if the agent has none or no node has reported it yet.
+        self.name = configured
+
         self._token_hash = token_hash
         self._cache = cache
         self._journal = journal

@@ -37,7 +37,8 @@ from waypost._server.tenants import in_turns
 # The space for confirmed removals, which fits about 400. Containers rarely reuse their ids.
 REMOVALS_BYTES_MAX: Final = 256 << 10
 
-LISTED_BYTES_PER_S: Final = 4 << 20  # Bounds a node's work if checks change constantly.
+# The maximum rate of listings, which bounds a node's work if checks change constantly.
+LISTED_BYTES_PER_S: Final = 4 << 20
 
 # The maximum rate of comparing journal entries with listings. It takes a tenth of a core.
 RECONCILED_PER_S: Final = 50_000

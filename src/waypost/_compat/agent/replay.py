@@ -48,7 +48,8 @@ RETRY_S: Final = 0.9
 # The number of requests after which the turns are assigned again, to include new requests.
 ROUND_MAX: Final = 64
 
-LOGGED_MAX: Final = 10  # Rejections per minute, which are enough to show their causes.
+# The number of rejections that are logged per minute, enough to show their causes.
+LOGGED_MAX: Final = 10
 
 # How long to wait for the node to name a token's account. This allows several round trips.
 _LOOKUP_S: Final = 0.1
@@ -115,7 +116,9 @@ class _Outcome(enum.Enum):
     # The request is confirmed or dropped, or is set aside until the default token is replaced.
     DONE = enum.auto()
     RETRY_AFTER_LISTING = enum.auto()
-    RETRY_AFTER_DELAY = enum.auto()  # After the first listing that follows `RETRY_S`.
+
+    # The request is sent again after the first listing that follows `RETRY_S`.
+    RETRY_AFTER_DELAY = enum.auto()
 
 
 class _Hold(msgspec.Struct, frozen=True):
@@ -145,7 +148,10 @@ class Replay:
         self._on_progress = on_progress
         self._is_due = asyncio.Event()
         self._listed = AgentEntries(instances=[], ttls_ms={}, probed={})
-        self._listing_position = 0  # The position of that listing, or 0 before the first listing.
+
+        # The journal's position for the listing in `_listed`, or 0 before the first listing.
+        self._listing_position = 0
+
         self._held: dict[str, _Hold] = {}
         self._rejections = LogLimit(LOGGED_MAX, 60)
 

@@ -48,7 +48,9 @@ LEAVING: Final = "The agent is leaving."
 log = logging.getLogger("waypost.agent")
 
 REPORT_S: Final = 1.0  # The time between reports, which is a sixth of the session's TTL.
-REPORT_TIMEOUT_S: Final = 2.0  # The session's TTL then leaves time for another report.
+
+# The timeout for a report, after which the session's TTL leaves time for another one.
+REPORT_TIMEOUT_S: Final = 2.0
 
 # The minimum time between reports or batches of check results, so that changes can share one.
 BATCH_S: Final = 0.02
@@ -133,9 +135,11 @@ class Reporter:
         # The reason why the registry rejects this agent, unless it is an expired login.
         self.refusal: WaypostError | None = None
         self.response: agent_wire.AgentState | None = None
-        # The journal's position when that report was sent. The response reflects all registrations
-        # that the registry had confirmed by then.
+
+        # The journal's position when the report that `response` answers was sent. The response
+        # reflects all registrations that the registry had confirmed by then.
         self.response_position = 0
+
         self.has_new_response = asyncio.Event()
         # The counters from the latest response, which advance when services change.
         self.change_counters = b""

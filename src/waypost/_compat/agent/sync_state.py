@@ -10,7 +10,8 @@ class Phase(enum.Enum):
     OUT_OF_SYNC = enum.auto()
     # The agent has found out which registrations the registry lacks, and is sending them.
     CATCHING_UP = enum.auto()
-    # The agent has sent those registrations, or has stopped waiting for the slow ones.
+
+    # The agent has sent the missing registrations, or has stopped waiting for the slow ones.
     IN_SYNC = enum.auto()
 
 

@@ -47,12 +47,14 @@ from waypost.errors import (
     repr_without,
 )
 
-IDLE_MAX: Final = 8  # Each unused connection costs memory on both sides.
+# The maximum number of unused connections that stay open. Each costs memory on both sides.
+IDLE_MAX: Final = 8
 
 # How long an unused connection may be reused. The node closes it after about twice this time.
 IDLE_S: Final = 300.0
 
-OPENING_MAX: Final = 16  # Concurrent handshakes. A burst must leave time for other requests.
+# The maximum number of concurrent handshakes, so that a burst leaves time for other requests.
+OPENING_MAX: Final = 16
 
 # How long a write may continue after a switch to another node. A commit takes milliseconds.
 FINISH_S: Final = 2.0
@@ -65,7 +67,8 @@ RECEIVED_BYTES_MAX: Final = UNREAD_BYTES_MAX
 # loop sends these requests for all tenants, so it must not wait in the queue of a busy tenant.
 BACKGROUND: Final = ""
 
-USE_DEFAULT_TOKEN: Final = ""  # As `Request.token`, makes the agent send its default token.
+# The value of `Request.token` that makes the agent send its default token.
+USE_DEFAULT_TOKEN: Final = ""
 
 # A token that stands for no token, and not for the default token. The value is Consul's.
 NO_TOKEN: Final = "anonymous"

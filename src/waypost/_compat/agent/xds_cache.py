@@ -42,10 +42,11 @@ from waypost._compat.xds.tunnel import Opening, Status, Tunnel
 from waypost._server.indexes import add_count
 from waypost._server.runtime.chunking import cooperatively
 
-# Per entry. A service has four, and more for other spellings of its name.
+# The maximum number of resources in an entry. A service has four, and more for other spellings of
+# its name.
 RESOURCES_MAX: Final = 64
 
-# The entries that one stream can follow. Few programs call more services.
+# The maximum number of entries that one stream can follow. Few programs call more services.
 FOLLOWED_MAX: Final = 256
 
 # How long after a response on a stream the agent assumes that the followed entry is current. The

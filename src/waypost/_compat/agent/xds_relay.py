@@ -45,7 +45,8 @@ TOKEN_S: Final = 1.0
 # that a service does not exist.
 OPEN_S: Final = 2.0
 
-# For any other stream. It is the interval between two pings.
+# The timeout for opening a stream that the cache cannot serve. It equals the interval between two
+# pings.
 UNCACHED_OPEN_S: Final = frames.PING_S
 
 
@@ -56,8 +57,10 @@ class ClientStream:
         self.context = context
         self.method = method
         self.client_info = client_info
-        # The agent caches only the responses of the state-of-the-world method.
+
+        # True for the state-of-the-world method, the only one whose responses the agent caches.
         self.is_cacheable = method == f"{SERVICE}/StreamAggregatedResources"
+
         # True if the client sends reports on this stream, instead of subscribing to resources.
         self.carries_reports = not method.startswith(SERVICE)
         # The namespace that the client has selected in its first request, or "" if it has none. The

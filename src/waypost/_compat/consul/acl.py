@@ -19,7 +19,8 @@ from waypost._server.features.access.workload_logins import current_workload
 from waypost._server.features.container import Features
 from waypost.errors import WaypostError, repr_without
 
-_BODY_BYTES_MAX: Final = 8 << 10  # Small, because a client that logs in is unauthenticated.
+# The maximum size of a login request. It is small because the client is unauthenticated.
+_BODY_BYTES_MAX: Final = 8 << 10
 
 
 class _Login(msgspec.Struct):

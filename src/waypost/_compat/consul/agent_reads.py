@@ -48,7 +48,7 @@ _MEMBER_FAILED: Final = 4
 
 _BUILD_DATE: Final = "1970-01-01T00:00:00Z"
 
-# `_worst` relies on the order, from best to worst.
+# The HTTP status for each health status. `_worst` relies on the order, from best to worst.
 _HTTP_STATUSES: Final = {"passing": 200, "warning": 429, "critical": 503, "maintenance": 503}
 
 

@@ -50,8 +50,8 @@ TIMED: Final = 1 << 50
 # loop.
 AHEAD_S: Final = 2.0
 
-# As in Consul, a wait is extended by a random part of up to 1/16, so that clients don't all time
-# out together.
+# The divisor for the random jitter that is added to each wait. As in Consul, a wait is extended by
+# up to 1/16 so that clients don't all time out together.
 JITTER: Final = 16
 
 # The maximum number of queries per node that may block for their full wait time. To limit memory
@@ -59,7 +59,9 @@ JITTER: Final = 16
 # used up its share of this limit.
 WAITING_MAX: Final = 20_000
 
-CROWDED_WAIT_S: Final = 1.0  # Those clients effectively fall back to polling once per second.
+# The maximum wait once `WAITING_MAX` queries are already blocked. The additional clients
+# effectively fall back to polling once per second.
+CROWDED_WAIT_S: Final = 1.0
 
 Wake = Callable[[], None]  # A callback that makes one waiting query check its topic again.
 

@@ -33,12 +33,14 @@ ALIASES: Final = {"args": "scriptargs"}
 # A duration in JSON, which is a Go duration string or a number of nanoseconds.
 Span = str | int | float
 
-_Normalizer = Callable[[Any], Any]  # Normalizes the field names in a value and drops its nulls.
+# A function that normalizes the field names in a JSON value and drops its nulls.
+_Normalizer = Callable[[Any], Any]
 
 # The normalized name of all unknown fields. No form has such a field, so msgspec ignores it.
 _UNKNOWN_FIELD: Final = ""
 
-_LAYOUTS_MAX: Final = 64  # Cached per form. Each client library needs a few.
+# The maximum number of cached layouts for one form. Each client library needs a few.
+_LAYOUTS_MAX: Final = 64
 
 # The longest list of field names whose layout is cached, measured by the length of its `repr`. This
 # limits both the length and the number of the names. The largest form needs about 600.

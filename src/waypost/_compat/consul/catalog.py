@@ -232,6 +232,8 @@ async def _on_node(
 
 
 class RegisterForm(msgspec.Struct):
+    """The request body of ``catalog/register``. Field names are lowercase without underscores."""
+
     datacenter: str = ""
     id: str = ""
     node: str = ""
@@ -245,6 +247,8 @@ class RegisterForm(msgspec.Struct):
 
 
 class DeregisterForm(msgspec.Struct):
+    """The request body of ``catalog/deregister``, which names a node, a service or a check."""
+
     datacenter: str = ""
     node: str = ""
     serviceid: str = ""
@@ -336,7 +340,10 @@ class _NewService(NamedTuple):
     """The service in a registration, before it is written."""
 
     service_id: str
-    as_parent: CheckParent  # For the checks in the same request that refer to `service_id`.
+
+    # The parent for the checks in the same request that refer to `service_id`.
+    as_parent: CheckParent
+
     commands: list[Command]
 
 

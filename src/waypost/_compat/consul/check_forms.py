@@ -35,7 +35,7 @@ from waypost.model._limits import (
 )
 
 REAP_MS_MIN: Final = 60_000  # Consul's lower bound for `DeregisterCriticalServiceAfter`.
-_SCRIPT_TIMEOUT_MS: Final = 30_000  # Consul's default.
+_SCRIPT_TIMEOUT_MS: Final = 30_000  # Consul's default timeout for script checks.
 _PROBED_KINDS: Final = ("script", "http", "tcp", "grpc")
 _DURATION_FIELDS: Final = ("TTL", "Interval", "Timeout", "DeregisterCriticalServiceAfter")
 _TEXT_FIELDS: Final = (

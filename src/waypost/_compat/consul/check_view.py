@@ -26,7 +26,8 @@ from waypost._compat.consul.service_view import created_at, is_from_consul, list
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 
-MAINTENANCE: Final = "_service_maintenance:"  # The service id follows, to form the check's id.
+# The prefix of the id of a service's maintenance check. The service id follows it.
+MAINTENANCE: Final = "_service_maintenance:"
 
 
 class ChecksView:

@@ -40,8 +40,8 @@ UNKNOWN_ACL: Final = "ACL not found"
 # The advice for a request that only an agent can serve correctly.
 USE_AGENT: Final = "Run 'waypost agent' on the client's machine and connect to 127.0.0.1:8500"
 
-# Most temporary errors map to 500. If a read fails with any other status, Consul's Go client treats
-# its lock as lost.
+# The HTTP status for each error class. Most temporary errors map to 500. If a read fails with any
+# other status, Consul's Go client treats its lock as lost.
 _STATUSES: Final[dict[type[WaypostError], int]] = {
     Unauthenticated: 403,  # Clients read 401 as "ACL support disabled".
     Denied: 403,

@@ -32,12 +32,20 @@ Datum = Mapping[str, Any]
 Test = Callable[[Datum], bool]
 _ValueTest = Callable[[Any], bool]
 
-CHARS_MAX: Final = 4096  # Bounds the parsing time. Typical filters are much shorter.
-DEPTH_MAX: Final = 32  # The parser is recursive, and must stay well below Python's recursion limit.
-TERMS_MAX: Final = 256  # The comparisons in a filter, which are evaluated for every listed object.
+# The maximum length of a filter expression. The limit bounds parsing time. Typical filters are much
+# shorter.
+CHARS_MAX: Final = 4096
 
-# The `matches` terms in a filter. Compiling one pattern can take several milliseconds, and cannot
-# be interrupted.
+# The maximum nesting depth of a filter expression. The parser is recursive, so it must stay well
+# below Python's recursion limit.
+DEPTH_MAX: Final = 32
+
+# The maximum number of comparisons in a filter expression. The filter is evaluated for every listed
+# object, so the limit bounds the cost of a request.
+TERMS_MAX: Final = 256
+
+# The maximum number of `matches` terms in a filter expression. Compiling one pattern can take
+# several milliseconds, and cannot be interrupted.
 PATTERNS_MAX: Final = 8
 
 _TOKEN: Final = re.compile(

@@ -310,7 +310,9 @@ class _Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class _EntryFilter(msgspec.Struct, frozen=True):
     """The conditions that a query puts on the entries."""
 
-    test: Test | None  # None if the query has no filter, which saves decoding the entries.
+    # The query's filter, or None if it has none, which saves decoding the entries.
+    test: Test | None
+
     only_passing: bool
 
     def apply(self, entry: _Entry, accepted: _Entry | None = None) -> bytes:

@@ -58,13 +58,20 @@ class Extras(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str = ""  # The Consul service id, if it cannot be derived from the instance id.
     # The service address, if it was set explicitly and equals the node's address.
     address: str = ""
-    no_port: bool = False  # If so, the instance has the placeholder port `NO_PORT`.
+
+    # True if the service was registered without a port. The instance then uses the placeholder port
+    # `NO_PORT`.
+    no_port: bool = False
+
     # The service's weight while it is in the warning state. `routing.weights` reads it too.
     warning: Int = 1
     enable_tag_override: bool = False
     kind: str = ""
     tagged: dict[str, ServiceAddress] = {}
-    region: str = ""  # Of the service's locality. The zone is stored in the instance itself.
+
+    # The region of the service's locality. The zone is stored in the instance itself.
+    region: str = ""
+
     socket_path: str = ""
 
 

@@ -27,7 +27,9 @@ from waypost._server.registry.reads.own_service import OWN_META
 from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.model import Instance
 
-_CACHED_MAX: Final = 4_096  # Nodes, and likewise addresses. Bounds the memory for a large catalog.
+# The maximum number of entries in the node cache and in the address cache. The limit bounds memory
+# use when the catalog is large.
+_CACHED_MAX: Final = 4_096
 
 # The UUID namespace in which a node without an id gets one that is derived from its name.
 _NAMESPACE: Final = uuid.UUID("6f1ad3c3-5a0b-4b4e-9d8e-3f6f0f5b3a10")

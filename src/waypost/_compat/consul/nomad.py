@@ -56,10 +56,12 @@ class Originality(NamedTuple):
     Of the services with one id, the one with the greatest value counts as the original.
     """
 
-    is_own: bool  # The client may change the service even without the `nomad` grant.
-    # Only Nomad can have the token of the service's owner, so Nomad has chosen the id.
+    is_own: bool  # True if the client may change the service even without the `nomad` grant.
+
+    # True if only Nomad can have the token of the service's owner, so that Nomad has chosen the id.
     is_proven: bool
-    # The id has Nomad's prefix and contains the service's name. This is only a guess.
+
+    # True if the id has Nomad's prefix and contains the service's name. This is only a guess.
     looks_original: bool
 
 

@@ -15,7 +15,7 @@ from waypost._server.catalog.state import Applied
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, Revision
 
-OWNERS_MAX: Final = 10_000  # The instances to remember, which take about 3 MB.
+OWNERS_MAX: Final = 10_000  # The number of instances to remember, which take about 3 MB.
 
 # How long to remember an instance. Nomad needs milliseconds, but an outage can intervene.
 RETAINED_S: Final = 600
@@ -67,7 +67,8 @@ class FormerOwners:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        # Of removed instances, oldest removal first.
+
+        # The owner of each removed instance, oldest removal first.
         self._owners: dict[InstanceKey, _FormerOwner] = {}
 
     def owner_of(self, key: InstanceKey) -> str:
@@ -102,7 +103,8 @@ class CheckIds:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        # The first user by machine and check id, oldest first.
+
+        # The first instance that used each check id, by machine and check id, oldest first.
         self._first_users: dict[tuple[NodeName, str], InstanceKey] = {}
 
     def first_user(self, machine: NodeName, check_id: str) -> InstanceKey | None:

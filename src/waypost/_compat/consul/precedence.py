@@ -14,7 +14,8 @@ from waypost._compat.consul.names import qualified_id, service_id_of
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Record, ServiceName
 
-FIRST_RANK: Final = -1  # Precedes the ranks of all services on a node, which start at 0.
+# A rank that precedes the ranks of all services on a node, which start at 0.
+FIRST_RANK: Final = -1
 
 
 def rank_of(catalog: CatalogReader, record: Record) -> int:

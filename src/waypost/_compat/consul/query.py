@@ -15,9 +15,11 @@ from waypost._server.api.http_server.validation import query_pairs
 
 Consistency = Literal["default", "stale", "consistent"]
 
-WAIT_S_DEFAULT: Final = 300.0  # Consul's default for a blocking query.
-WAIT_S_MAX: Final = 600.0  # Consul's maximum.
-INDEX_MAX: Final = 2**63 - 1  # Revisions are signed 64-bit integers.
+WAIT_S_DEFAULT: Final = 300.0  # Consul's default wait time for a blocking query.
+WAIT_S_MAX: Final = 600.0  # Consul's maximum wait time for a blocking query.
+
+# The largest index that a client may send. Revisions are signed 64-bit integers.
+INDEX_MAX: Final = 2**63 - 1
 
 _INDEX: Final = re.compile(r"[0-9]{1,20}")
 TRUE: Final = frozenset(("1", "t", "T", "TRUE", "true", "True"))
@@ -26,7 +28,7 @@ FALSE: Final = frozenset(("0", "f", "F", "FALSE", "false", "False"))
 # The parameters that filter or reformat a list.
 _NARROWING: Final = frozenset(("tag", "node-meta", "peer", "pretty", "filter"))
 
-# All parameters that affect the body of a list. Consul also accepts the misspelled one.
+# All parameters that affect the body of a list. Consul also accepts the misspelled "seperator".
 _SELECTING: Final = _NARROWING | {"passing", "keys", "recurse", "separator", "seperator", "name"}
 
 # The parameters of reads whose value has no effect.

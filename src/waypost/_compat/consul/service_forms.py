@@ -61,7 +61,10 @@ class ServiceForm(msgspec.Struct):
 
     id: str = ""
     name: str = ""
-    service: str = ""  # `catalog/register` requests have the name here, and not in `name`.
+
+    # The service name in `catalog/register` requests, which don't use the `name` field.
+    service: str = ""
+
     kind: str = ""
     tags: list[str] = []
     address: str = ""

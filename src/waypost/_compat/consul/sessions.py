@@ -25,14 +25,14 @@ from waypost._server.runtime.chunking import sorted_cooperatively
 from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import namespace_of
 
-_LOCK_DELAY_NS: Final = 15 * 10**9  # Consul's default.
+_LOCK_DELAY_NS: Final = 15 * 10**9  # Consul's default lock delay.
 
 # A numeric lock delay below this value is in seconds, which many clients send. Larger values are
 # nanoseconds, like a Go duration.
 _SECONDS_BELOW: Final = 1_000
 
-_TTL_NS_MIN: Final = 10 * 10**9  # Consul's minimum.
-_TTL_NS_MAX: Final = 24 * 3600 * 10**9  # Consul's maximum.
+_TTL_NS_MIN: Final = 10 * 10**9  # Consul's minimum session TTL.
+_TTL_NS_MAX: Final = 24 * 3600 * 10**9  # Consul's maximum session TTL.
 
 
 class _ServiceCheck(msgspec.Struct):

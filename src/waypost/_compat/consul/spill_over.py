@@ -20,11 +20,13 @@ from waypost._compat.consul.topics import wake_on_change
 from waypost._server.registry.views.interface import ReadView
 from waypost.model import Revision, ServiceName
 
-# An index combines a 20-bit checksum with a Unix timestamp. The result stays below 2**53, so
-# JavaScript clients can represent it exactly.
+# The number of distinct checksum values. An index combines a 20-bit checksum with a Unix timestamp.
+# The result stays below 2**53, so JavaScript clients can represent it exactly.
 _CHECKSUMS: Final = 1 << 20
 
-_CACHE_MAX: Final = 100_000  # Bounds the memory. The least recently used index is dropped first.
+# The maximum number of cached indexes. To bound memory use, the least recently used index is
+# dropped when the cache reaches this size.
+_CACHE_MAX: Final = 100_000
 
 # How long an unused index stays cached. It exceeds the longest wait of a blocking query.
 UNUSED_S: Final = 900.0

@@ -67,8 +67,9 @@ class ConsulState:
             ),
         )
 
-        # The instances that name no node, by host.
+        # An index of the instances that name no node, by host.
         self._hosts = InstanceIndex(reads, _host_without_node)
+
         # An index of the instances that may have a failing check. Look them up with `find(True)`.
         self.by_failing = InstanceIndex(reads, _failing_of)
 

@@ -129,10 +129,16 @@ class DigestTable[Digest](Table):
     ) -> None:
         super().__init__(reads, others)
         self._digest = digest
-        self.rows: dict[ServiceName, Digest] = {}  # As of the last `refresh`.
+
+        # The digest of each service, as of the last `refresh`.
+        self.rows: dict[ServiceName, Digest] = {}
+
         # The revision of each service when its digest was computed.
         self._digested_at: dict[ServiceName, Revision] = {}
-        self._last_change: Revision = 0  # The latest change of a digest that was found so far.
+
+        # The revision of the most recent digest change found so far.
+        self._last_change: Revision = 0
+
         # The revision up to which all changes have been processed, or -1 before the first refresh.
         # Some later changes may also have been processed, because other tasks can modify the
         # catalog during a refresh.
@@ -198,7 +204,7 @@ class DigestTable[Digest](Table):
 class ServiceTags(msgspec.Struct, frozen=True, gc=False):
     # The name in Consul's dotted form, in the letter case of the service's oldest instance.
     spelled_name: str
-    tags: tuple[str, ...]  # Of all instances, sorted.
+    tags: tuple[str, ...]  # The sorted tags of all instances.
 
 
 async def tags_digest(catalog: CatalogReader, name: ServiceName) -> ServiceTags:
@@ -342,10 +348,15 @@ class KeyTopic(msgspec.Struct, eq=False):
     was_woken: bool = False  # True once the watch has reported a change to the key.
 
     def index(self) -> Revision:
+        """Return the key's revision, or the key store's revision if the key does not exist."""
         pair = self.reads.catalog.keys.find(self.key)
         return self.reads.catalog.keys.revision if pair is None else pair.revision
 
     def has_changed(self, since: Revision) -> bool:
+        """Return True if the key was set or deleted after ``since``.
+
+        If the key does not exist, return True if any key was changed after ``since``.
+        """
         return self.was_woken or self.index() > since
 
     def watch(self, wake: Wake) -> Callable[[], None]:
@@ -371,6 +382,10 @@ class PrefixTopic(msgspec.Struct, eq=False):
     was_woken: bool = False
 
     def index(self) -> Revision:
+        """Return the revision of the last change under the prefix.
+
+        If no key has the prefix, return the revision of the whole key store.
+        """
         return self.reads.catalog.keys.revision_under(self.prefix)
 
     def has_changed(self, since: Revision) -> bool:

@@ -367,6 +367,10 @@ def _results(call: Call, done: Transacted) -> list[dict[str, Any]]:
 
 
 def _key_operation(step: _Kv, namespace: str) -> KeyOperation | str:
+    """Convert one entry of the request to a registry operation.
+
+    If the entry is invalid, return an error message instead.
+    """
     key = full_key(step.key, namespace)
     index = step.index
     session = full_key(step.session, namespace) if step.session else ""

@@ -148,11 +148,14 @@ class ApplicationView:
         self.revision = revision
         self.instances: dict[InstanceId, ListedInstance] = {}  # Sorted by id.
         self.counts = Counter[Status]()
+
         # The cluster time until which a delta lists all instances, because of spares. A split
         # changes statuses without changing any instance, so the history does not show it. The time
-        # is infinite while the service has a spare, and ends `WINDOW_MS` after the last one. A
-        # client that misses this period finds a different hash code, and fetches the full registry.
+        # is infinite while the service has a spare, and ends `WINDOW_MS` after the last spare is
+        # gone. A client that misses this period finds a different hash code, and fetches the full
+        # registry.
         self.list_all_until_ms = 0.0
+
         self._applications: dict[Form, list[bytes]] = {}
 
     async def application(self, form: Form) -> list[bytes]:

@@ -81,7 +81,7 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     host_name: str
     ip_addr: str
     status: Status = "UP"
-    overridden: Status = "UNKNOWN"  # "UNKNOWN" means that there is no override.
+    overridden: Status = "UNKNOWN"  # The status override, where `UNKNOWN` means that there is none.
     port: Port = PORT
     secure_port: Port = SECURE_PORT
     country_id: int = 1
@@ -89,7 +89,10 @@ class InstanceInfo(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     renewal_s: int = RENEWAL_S
     duration_s: int = DURATION_S
     metadata: dict[str, str] = {}
-    texts: dict[str, str] = {}  # Those of `TEXTS` that the instance has, by field name.
+
+    # The optional string fields (see `TEXTS`) that the instance has, keyed by field name.
+    texts: dict[str, str] = {}
+
     is_coordinating: bool = False
     # The time of the last change according to the client's clock, or 0 if not reported.
     dirty_ms: int = 0

@@ -67,7 +67,10 @@ Listing = Literal["all", "delta"]
 WITHOUT_NAMESPACE: Final = "/"  # The value that selects only the services that are in no namespace.
 
 NO_REGIONS: Final = frozenset[str]()
-_VIEWS_MAX: Final = 1_024  # Per selector. Each namespace that ever existed would leave a view.
+
+# The maximum number of views that a selector keeps. Without a limit, each namespace that ever
+# existed would leave a view.
+_VIEWS_MAX: Final = 1_024
 
 # The name with which `catalog.shows` tests whether every service is visible.
 _ALL_SERVICES: Final = ""

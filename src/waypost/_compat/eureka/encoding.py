@@ -27,7 +27,8 @@ Form = Literal["json", "xml"]
 
 GZIP: Final = 31  # The `wbits` value that selects the gzip format in zlib.
 
-# Compression runs in a worker thread, whose overhead outweighs the benefit for smaller bodies.
+# The minimum size of a response body that is compressed. Compression runs in a worker thread. For
+# smaller bodies, the overhead outweighs the benefit.
 _GZIP_BYTES_MIN: Final = 1_024
 
 _encode_json = msgspec.json.Encoder().encode

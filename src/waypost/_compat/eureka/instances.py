@@ -44,14 +44,21 @@ from waypost.model import NO_PORT, Instance, Record, validate_instance
 
 PREFIX: Final = "eureka."
 
-SECURE: Final = "secure"  # The name in `Instance.ports` of the secure port, if that is enabled.
+# The key in `Instance.ports` that holds Eureka's secure (TLS) port, if the port is enabled.
+SECURE: Final = "secure"
 
-# The metadata keys.
-_HOST: Final = PREFIX + "hostName"  # Only instances that were registered through this API have it.
-_PORT: Final = PREFIX + "port"  # The number of the plain port, only if that is disabled.
-_SECURE_PORT: Final = PREFIX + "securePort"  # Likewise, unless the number is the default.
+# The metadata key for the hostname. Only instances that were registered through the Eureka API have
+# this key.
+_HOST: Final = PREFIX + "hostName"
 
-# The ports that a client has enabled with the number 0: `port`, `securePort` or both, with a comma.
+# The metadata key for the number of the plain port. It is present only if that port is disabled.
+_PORT: Final = PREFIX + "port"
+
+# The metadata key for the number of a disabled secure port, unless that number is the default.
+_SECURE_PORT: Final = PREFIX + "securePort"
+
+# The metadata key that records which ports a client enabled with the port number 0. The value is a
+# comma-separated list that contains `port`, `securePort` or both.
 _NO_PORT: Final = PREFIX + "noPort"
 
 _COUNTRY: Final = PREFIX + "countryId"
@@ -63,8 +70,8 @@ _CENTER_NAME: Final = PREFIX + "dataCenterInfo.name"
 _CENTER_CLASS: Final = PREFIX + "dataCenterInfo.class"
 _CENTER_META: Final = PREFIX + "dataCenterInfo.metadata."
 
-# Added to a client's metadata keys that start with "eureka.", so that they cannot collide with the
-# keys that Waypost itself stores.
+# The prefix that is added to a client's metadata keys if they start with `eureka.`. The prefix
+# prevents collisions with the keys that Waypost itself stores.
 _META: Final = PREFIX + "metadata."
 
 _AVAILABILITY_ZONE: Final = "availability-zone"
@@ -75,8 +82,10 @@ _DATA_CENTERS: Final = (DATA_CENTER, AMAZON, "Netflix")
 # The factor by which Eureka multiplies the lease duration that a client requests. See `ttl_ms_of`.
 _LEASE_FACTOR: Final = 2
 
-_INT_MAX: Final = 2**31 - 1  # Java's `int`, the type of Eureka's durations and country ids.
-_LONG_MAX: Final = 2**63 - 1  # Java's `long`, the type of Eureka's timestamps.
+# The largest Java `int`, which is the type of Eureka's durations and country ids.
+_INT_MAX: Final = 2**31 - 1
+
+_LONG_MAX: Final = 2**63 - 1  # The largest Java `long`, which is the type of Eureka's timestamps.
 
 
 # From InstanceInfo to a Waypost instance

@@ -21,8 +21,12 @@ import msgspec
 from waypost._compat.eureka.bodies import CLASS, EMPTY_MAP, Fields
 from waypost.errors import Invalid
 
-DEPTH_MAX: Final = 8  # A valid instance needs only four levels.
-ELEMENTS_MAX: Final = 1_024  # Bounds the parsing time, and fits an instance with a lot of metadata.
+# The maximum nesting depth of an XML document. A valid instance needs only four levels.
+DEPTH_MAX: Final = 8
+
+# The maximum number of elements in an XML document. The limit bounds parsing time and is high
+# enough for an instance with a lot of metadata.
+ELEMENTS_MAX: Final = 1_024
 
 # The maximum length of an element name. Longer metadata keys are omitted from XML responses. Java's
 # XML parser rejects a document with a longer name (`jdk.xml.maxXMLNameLimit`).

@@ -57,7 +57,7 @@ _LOGINS: Final = ("/v1/auth/login", "/v1/auth/users/login", "/v3/auth/user/login
 # These paths have the response format of version 1 in every version.
 _WITHOUT_ENVELOPE: Final = (*_LOGINS, "/v2/ns/instance/beat")
 _BEAT_OK = 10_200  # The result code of a heartbeat for a registered instance.
-_BEAT_UNKNOWN = 20_404  # For an unknown one.
+_BEAT_UNKNOWN = 20_404  # The result code of a heartbeat for an unknown instance.
 _ERROR_CODES: Final = {400: 10_000, 403: 10_001, 404: 20_004}
 _INSTANCE_NOT_FOUND = 21_003
 _SERVER_ERROR = 30_000

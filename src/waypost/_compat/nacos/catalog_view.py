@@ -23,7 +23,9 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 from waypost.model import AT_SITE, ServiceName
 
-POLL_MS: Final = 3_000  # HTTP clients receive no pushes, so they are asked to poll often.
+# The interval at which HTTP clients are asked to poll for changes. HTTP clients receive no push
+# notifications, so the interval is short.
+POLL_MS: Final = 3_000
 
 
 class CatalogView:
@@ -34,8 +36,10 @@ class CatalogView:
         a plain name and one with a hashed name, and a grant for the plain name must cover both.
         """
         self._reads = reads
-        # Includes the other sites. Without other sites, it is `reads` itself.
+
+        # A view that includes the other sites. Without other sites, it is `reads` itself.
         self._across = reads.across_sites()
+
         self._wall_ms = wall_ms
         # The lists that a subscription, a request or `_budget` still refers to.
         self._host_lists: WeakValueDictionary[object, HostList] = WeakValueDictionary()

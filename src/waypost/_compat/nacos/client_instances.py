@@ -57,7 +57,8 @@ class Standby:
         self._on_change = on_change
         self._records: dict[InstanceId, Record] = {}
         self._stop_watch: dict[ServiceName, Callable[[], None]] = {}
-        # `on_change` has been called since the last `take_due`.
+
+        # Whether `on_change` has been called since the last `take_due`.
         self._is_notification_pending = False
 
     def add(self, record: Record) -> None:
@@ -131,14 +132,21 @@ class WriteQueue(msgspec.Struct, eq=False):
     ``offer_completed`` reverses these three changes.
     """
 
-    # The first write is running. An empty deque would take 600 bytes per connection.
+    # The queued writes. The first entry is the write that is currently running. A list is used
+    # instead of a deque, because an empty deque would take 600 bytes per connection.
     waiting: list[Callable[[], Awaitable[None]]] = []
-    offers: int = 0  # The writes that were submitted to the log and have not completed.
-    offered_names: dict[int, NacosName] = {}  # The service of each, by the id of its call.
-    offered_by: dict[int, Principal | None] = {}  # The principal of each, likewise.
+
+    offers: int = 0  # The number of writes that were submitted to the log and have not completed.
+
+    # The service of each write that `offers` counts, by the id of its call.
+    offered_names: dict[int, NacosName] = {}
+
+    # The principal of each write that `offers` counts, by the id of its call.
+    offered_by: dict[int, Principal | None] = {}
+
     _all_completed: asyncio.Event | None = None
 
-    __repr__ = repr_without("waiting")  # The requests can hold secrets.
+    __repr__ = repr_without("waiting")  # The queued requests can hold secrets.
 
     async def run(self) -> None:
         """Run the queued writes until none remain. Each write handles its own errors."""

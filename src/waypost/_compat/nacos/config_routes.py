@@ -39,8 +39,10 @@ from waypost._server.registry.auth.principals import PRINCIPAL, identity_usage
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid
 
-_EARLY_MS: Final = 500  # A listener responds so long before the client's timeout, as in Nacos.
-_WAIT_MS_MAX: Final = 120_000  # For a listener. Clients request 30 s by default.
+# How long before the client's timeout a listener responds. Nacos uses the same margin.
+_EARLY_MS: Final = 500
+
+_WAIT_MS_MAX: Final = 120_000  # The longest wait of a listener. Clients request 30 s by default.
 
 # The separators in a listener's list of configurations, and in the response to it.
 _END_OF_CONFIG = "\x01"

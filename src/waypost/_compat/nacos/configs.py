@@ -17,8 +17,10 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
 from waypost.errors import Invalid, Rejected
 
-# A key's flags store an index into this tuple, so add new formats at the end.
+# The content formats. A key's flags field stores an index into this tuple. The indexes are
+# persisted, so new formats must be added at the end.
 _FORMATS: Final = ("text", "properties", "xml", "json", "html", "yaml", "toml")
+
 _UNSUPPORTED_ADDITIONS: Final = ("betaIps", "tag", "grayName", "encryptedDataKey")
 _ANY_REVISION: Final = -1  # The expected revision that makes a `PutKey` unconditional.
 

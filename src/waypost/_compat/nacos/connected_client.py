@@ -44,19 +44,22 @@ from waypost.model import Record
 
 log = logging.getLogger("waypost.api.nacos")
 
-# The buffered requests of one connection. It equals gRPC's default limit on a message.
+# The maximum number of buffered request bytes per connection. The default message size limit in
+# gRPC has the same value.
 UNDELIVERED_BYTES_MAX: Final = 4 << 20
 
-# Version 3.2 of nacos-sdk-python reconnects quickly, but only registers its instances again every
-# 30 s, so its lease must be longer than that.
+# The lease duration for Python clients. Version 3.2 of nacos-sdk-python reconnects quickly but only
+# re-registers its instances every 30 s, so the lease must be longer than 30 s.
 PYTHON_LEASE_MS: Final = 40_000
 
 # A new connection is closed unless it sends its setup request within this time, so that unused
 # connections do not accumulate.
 _SET_UP_NS: Final = 20_000_000_000
 
-# An idle client is pinged after this time, which leaves it 10 s to reply before _SILENT_NS.
+# The idle time after which the server pings a client. The connection is closed after `_SILENT_NS`,
+# which leaves the client 10 s to reply.
 _PING_NS: Final = 20_000_000_000
+
 # An idle connection is closed after this time. A working client sends a health check every 5 s.
 _SILENT_NS: Final = 30_000_000_000
 
@@ -92,14 +95,20 @@ class ConnectedClient(GrpcConnection):
         self._node = clients.node
         self._id = f"nacos-{secrets.token_hex(8)}"
         self._set_up_by_ns = self.last_contact_ns + _SET_UP_NS
-        # Exists from the setup request until the disconnect.
+
+        # The client's subscriptions, which exist from the setup request until the disconnect.
         self._subscriber: Subscriber | None = None
+
         self._logins: ConnectionLogins  # This is set by ``connection_made``.
         self._instances = ClientInstances(clients, self._id, LEASE_MS)
-        self._was_sent_away = False  # The node has closed the connection, and expects a reconnect.
-        # The connection has ended with an error. The node reads this for the leases.
+
+        # Whether the node has closed the connection and expects the client to reconnect.
+        self._was_sent_away = False
+
+        # Whether the connection has ended with an error. The node reads this for the leases.
         self.was_reset = False
-        self._deferred_calls = 0  # Queued or running.
+
+        self._deferred_calls = 0  # The number of deferred calls that are queued or running.
         self._undelivered_bytes = 0  # The size that was last passed to `hold_undelivered`.
 
     # Connection lifecycle

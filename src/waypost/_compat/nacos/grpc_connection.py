@@ -40,19 +40,22 @@ from waypost.errors import ProtocolViolation, WaypostError
 
 log = logging.getLogger("waypost.api.nacos")
 
-# The socket reads that are processed before the responses are sent. In a larger batch, the first
-# request would wait longer.
+# The number of socket reads to process before the responses are sent. With a larger batch, the
+# first request in the batch would wait longer for its response.
 _BATCH_SIZE: Final = 64
 
-CHUNK_BYTES: Final = 16 << 10  # Parsed in one step. It holds about a hundred small requests.
-CALLS_MAX: Final = 128  # Concurrent, per connection. RFC 9113 recommends at least 100.
+# The number of bytes to parse in one step. They hold about a hundred small requests.
+CHUNK_BYTES: Final = 16 << 10
 
-# A client with more unsent output is slow. Its requests are not processed, so that the send buffer
-# does not keep growing.
+# The limit on concurrent calls per connection. RFC 9113 recommends at least 100.
+CALLS_MAX: Final = 128
+
+# The number of unsent bytes above which a client is considered slow. The server stops processing
+# requests from a slow client, so that the send buffer does not keep growing.
 UNSENT_BYTES_MAX: Final = 256 << 10
 
-# A larger request counts toward the client's memory limit until its response. Ordinary
-# registrations are smaller, so they avoid the cost of this accounting.
+# The size above which a request counts toward the client's memory limit until its response.
+# Ordinary registrations are smaller, so they avoid the cost of this accounting.
 _SMALL_BYTES: Final = 2_048
 
 _UNARY_PATH: Final = (b":path", b"/Request/request")
@@ -145,16 +148,21 @@ class GrpcConnection(asyncio.Protocol, ABC):
         self.is_closed = False
 
         self._http2 = ngh2.Connection(ngh2.Role.SERVER, _CONFIGURATION)
-        self._bidi_stream = 0  # Its HTTP/2 stream id, or 0 until the client opens it.
+
+        # The HTTP/2 stream id of the bidirectional stream, or 0 until the client opens it.
+        self._bidi_stream = 0
+
         # The stream ids of the calls that can still receive a message from the client.
         self._receiving_calls: set[int] = set()
         # The bytes of incomplete or deferred messages, by call id.
         self._undelivered: dict[int, bytearray] = {}
         self._is_send_buffer_full = False
         self._queued_chunks = 0
-        # The scheduler account under which those chunks are queued. It changes only while no chunk
-        # is queued, so that the chunks stay in order.
+
+        # The scheduler account under which this connection's chunks are queued. It changes only
+        # while no chunk is queued, so that the chunks stay in order.
         self._account = ""
+
         # True from the time that several chunks are queued until all of them have been parsed.
         self._has_parsing_backlog = False
         # The sizes of the large messages whose calls have no response yet, by call id.

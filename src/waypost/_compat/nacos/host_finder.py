@@ -34,6 +34,7 @@ def claimant_of(rows: Iterable[Row]) -> NacosName | None:
 
 
 def claimant_in(service: ServiceEntry | None) -> NacosName | None:
+    """Return the Nacos name that claims a service, or None if there is no such service or name."""
     return None if service is None else claimant_of(service.rows.values())
 
 

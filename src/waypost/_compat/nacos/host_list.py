@@ -23,24 +23,27 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices, is_large
 from waypost.model import AT_SITE, Record, Revision, ServiceName
 
-# For all cached host lists. A client could otherwise exhaust the memory by requesting one service
-# under many spellings of its name.
+# The maximum total memory for cached host lists. Without a limit, a client could exhaust the memory
+# by requesting one service under many different spellings of its name.
 CACHE_BYTES_MAX: Final = 48 << 20
 
 # How often the lists of services without instances are dropped. A sweep visits every cached list,
 # so it should not run on every tick.
 SWEEP_MS: Final = 60_000
 
-# gRPC clients receive pushes, so they are asked to poll only as a fallback for a missed one.
+# The interval at which gRPC clients are asked to poll for changes. These clients receive push
+# notifications, so polling is only a fallback for a missed push.
 _GRPC_POLL_MS: Final = 10_000
 
-# An encoded query response is reused for so long before its timestamp is updated. An unchanged list
-# is therefore encoded at most once per second.
+# How long an encoded query response is reused before its timestamp is updated. An unchanged host
+# list is therefore encoded at most once per second.
 _RESTAMP_MS: Final = 1_000
 
-_PAYLOADS_MAX: Final = 16  # Cached per host list. Each cluster filter needs its own payload.
+# The maximum number of cached payloads per host list. Each cluster filter needs a separate payload.
+_PAYLOADS_MAX: Final = 16
+
 _LIST_BYTES = 4_096  # The estimated overhead of a host list's Python objects.
-_HOST_BYTES = 300  # Likewise for a host, without its JSON.
+_HOST_BYTES = 300  # The estimated overhead of a host's Python objects, without its JSON.
 # The request ids with which clients acknowledge pushes.
 push_ids: Final = map(str, itertools.count(1))
 
@@ -70,7 +73,7 @@ class CacheBudget:
 
 
 class _CachedResponse(msgspec.Struct, frozen=True, gc=False):
-    period: int  # The wall-clock time of the encoding, divided by _RESTAMP_MS.
+    period: int  # The wall-clock time of the encoding, divided by `_RESTAMP_MS`.
     payload: bytes
 
 
@@ -102,8 +105,10 @@ class HostList:
         self.services = services  # The Waypost services that hold the hosts.
         self.reads = reads
         self._budget = budget
-        # The list's lastRefTime. It never decreases, and grows with each change.
+
+        # The `lastRefTime` of the list. It never decreases, and grows with each change.
         self._timestamp_ms = 0
+
         self._push_id = next(push_ids)
         self._preparing = asyncio.Lock()
         # The position in this site's log that the hosts reflect, which subscriptions confirm. The

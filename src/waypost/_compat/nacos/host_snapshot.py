@@ -39,7 +39,7 @@ class EncodedHost(msgspec.Struct, frozen=True, gc=False):
     healthy: bool
     json: bytes
     candidate: Candidate
-    is_listed: bool  # The host is sent to a client that selects no clusters.
+    is_listed: bool  # Whether the host is sent to a client that selects no clusters.
 
 
 def encode_host(name: NacosName, record: Record, offer: Offer) -> EncodedHost | None:
@@ -96,9 +96,12 @@ class ServiceRows(NamedTuple):
 class HostSnapshot(msgspec.Struct):
     """The encoded hosts of a service at one moment. The defaults mean that nothing is encoded."""
 
-    catalog_revision: int = -1  # The latest at which this snapshot is known to be current.
-    # Of each Waypost service from which the rows were read.
+    # The latest catalog revision at which this snapshot is known to be current.
+    catalog_revision: int = -1
+
+    # The revision of each Waypost service from which the rows were read.
     service_revisions: list[int | None] = []
+
     rule: RoutingRule | None = None
     hosts: list[EncodedHost] | None = None
     size_bytes: int = 0

@@ -48,9 +48,11 @@ from waypost.model._limits import WEIGHT_MAX
 
 DEFAULT_CLUSTER: Final = "DEFAULT"
 BEAT_MS: Final = 5_000  # Nacos's default heartbeat interval.
-# By default, Nacos marks a host unhealthy after so long without a heartbeat.
+
+# Nacos's default time without a heartbeat before a host is marked unhealthy.
 LEASE_MS: Final = 15_000
-DELETE_MS: Final = 30_000  # After so long without one, it removes the host.
+
+DELETE_MS: Final = 30_000  # Nacos's default time without a heartbeat before a host is removed.
 _RESERVED_KEYS: Final = NAME_KEYS | {NOTES_KEY, SITE_KEY, AS_OF_KEY}
 _READABLE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{,110}")
 

@@ -29,16 +29,20 @@ from waypost.errors import Overloaded
 # token in URLs, which often end up in logs.
 LOGIN_S: Final = 600
 
-_CLOCK_SKEW_S: Final = 60  # A token stays valid so much longer, because the nodes' clocks differ.
-# NAME.EXPIRY.SIGNATURE. The first group, NAME.EXPIRY, is the signed payload.
+# The time for which a login token stays valid after its reported lifetime. The margin allows for
+# clock skew between nodes.
+_CLOCK_SKEW_S: Final = 60
+
+# The format `NAME.EXPIRY.SIGNATURE`. The first group, `NAME.EXPIRY`, is the signed payload.
 _LOGIN_TOKEN: Final = re.compile(r"((.{1,256})\.([0-9]{1,12}))\.([0-9a-f]{32})")
-UNKNOWN_TOKEN_HASH: Final = b"?"  # Matches no identity.
+
+UNKNOWN_TOKEN_HASH: Final = b"?"  # A token hash that matches no identity.
 
 # The access tokens that one connection may use. A client has one, until it is rotated. The
 # connection retains a principal for each, and checks all of them after each change of access.
 TOKENS_MAX: Final = 8
 
-# Already expired, so that the next request is authenticated again.
+# A cached login that has already expired, so that the next request is authenticated again.
 _NO_LOGIN: Final = ("", 0, None)
 
 
@@ -125,8 +129,10 @@ class ConnectionLogins:
         self._own_entry = own_entry
         # The entry of each identity that has sent a token, by name.
         self._identity_entries: dict[str, ClientInfo] = {}
-        # A request with another identity, or with none, has followed the first login.
+
+        # Whether a request with another identity, or with none, has followed the first login.
         self._is_shared = False
+
         # The latest verified login: (token, expiry in Unix milliseconds, principal).
         self._cached_login: tuple[str, int, Principal | None] = _NO_LOGIN
         # The principals that have used this connection, by token hash.

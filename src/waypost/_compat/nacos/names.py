@@ -33,14 +33,18 @@ PUBLIC: Final = "public"
 DEFAULT_GROUP: Final = "DEFAULT_GROUP"
 NAMESPACE_KEY: Final = "nacos.namespace"
 GROUP_KEY: Final = "nacos.group"
-OWN_ID_KEY: Final = "nacos.instance-id"  # The metadata key for an instanceId that the client chose.
 
-# Marks an IPv6 address that the client registered in brackets. Spring Cloud Alibaba inserts the
-# address into URLs unchanged, so lists must restore the brackets.
+# The metadata key for an `instanceId` that the client chose.
+OWN_ID_KEY: Final = "nacos.instance-id"
+
+# The metadata key that marks an IPv6 address that the client registered in brackets. Spring Cloud
+# Alibaba inserts the address into URLs unchanged, so lists must restore the brackets.
 BRACKETS_KEY: Final = "nacos.brackets"
 
-NO_PORT_KEY: Final = "nacos.no-port"  # Marks an instance with port 0, such as a Dubbo consumer.
-# Marks an instance whose zone comes from its metadata, not its cluster.
+# The metadata key that marks an instance with port 0, such as a Dubbo consumer.
+NO_PORT_KEY: Final = "nacos.no-port"
+
+# The metadata key that marks an instance whose zone comes from its metadata, not its cluster.
 NO_CLUSTER_KEY: Final = "nacos.no-cluster"
 
 NAME_KEYS: Final = frozenset(
@@ -57,8 +61,11 @@ NAME_KEYS: Final = frozenset(
 )
 
 _DIGEST_CHARS: Final = 8
-# The readable part of a hashed name. With a hyphen and the hash, it must fit in a DNS label.
+
+# The maximum length of the readable part of a hashed service name. Together with a hyphen and the
+# hash, this part must fit in a 63-character DNS label.
 _STEM_CHARS: Final = 63 - 1 - _DIGEST_CHARS
+
 # One DNS label: up to 63 letters, digits and inner hyphens.
 _LABEL: Final = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9-]{0,61}[A-Za-z0-9])?")
 # Up to 200 characters of dotted labels, which may contain underscores, except at the start.
@@ -72,7 +79,7 @@ class NacosName(msgspec.Struct, frozen=True, cache_hash=True, gc=False):
     group: str
     name: str
     digest: str  # The hash of the namespace, the group and the name, with which `hashed` ends.
-    plain: ServiceName  # "" if the name has no plain form.
+    plain: ServiceName  # The plain form, or "" if the name has none.
     hashed: ServiceName
     # The Waypost services to search: the literal form, if any, and the hashed form. They may also
     # contain instances that were registered through other APIs.

@@ -17,9 +17,10 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, repr_without
 from waypost.model._limits import BODY_BYTES_MAX, ITEMS_MAX
 
-# A form may contain the login token, so it is read before authentication, and the limit restricts
-# what an unauthenticated client can send. Only the configuration routes accept a larger form, whose
-# login token must be in the URL or in a header.
+# The maximum size of a form body. The form may contain the login token, so the server must read the
+# form before authenticating the client. A small limit restricts how much data an unauthenticated
+# client can send. Only the configuration routes accept a larger form, and its login token must be
+# in the URL or in a header.
 FORM_BYTES_MAX: Final = 65_536
 
 # A part of a form value that is quick to decode and does not end inside an escape.
@@ -47,7 +48,7 @@ class _BatchItem(msgspec.Struct, frozen=True, rename="camel", gc=False):
 class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     """The request parameters that any Nacos route accepts. Unknown parameters are ignored."""
 
-    origin: Any  # The Request, whose type msgspec cannot convert to. The server sets it.
+    origin: Any  # The `Request`, whose type msgspec cannot convert to. The server sets this field.
     sender: str  # The client's address. The server sets it, and the client cannot override it.
     access_token: str = ""
     username: str = ""
@@ -93,8 +94,10 @@ class NacosParameters(msgspec.Struct, frozen=True, rename="camel", gc=False):
     config_tags: str = ""
     config_detail: str = ""
     tags: str = msgspec.field(default="", name="config_tags")
-    # `tags` and `detail` are version 1's spellings of configTags and configDetail.
+
+    # `tags` and `detail` are version 1's spellings of `configTags` and `configDetail`.
     detail: str = msgspec.field(default="", name="config_detail")
+
     show: str = ""
     listening_configs: str = msgspec.field(default="", name="Listening-Configs")
 

@@ -43,10 +43,12 @@ _HEADERS = 7
 _KEY = 1
 _VALUE = 2
 
-_METADATA_BYTES_MAX: Final = 8_192  # Valid metadata only has a type name and a few headers.
+# The maximum size of a payload's metadata. Valid metadata only contains a type name and a few
+# headers.
+_METADATA_BYTES_MAX: Final = 8_192
 
-# Protobuf fields per message. Payloads are parsed before authentication, so the cost must be
-# bounded.
+# The maximum number of protobuf fields per message. Payloads are parsed before the client is
+# authenticated, so the cost of parsing must be bounded.
 _FIELDS_MAX: Final = 64
 
 

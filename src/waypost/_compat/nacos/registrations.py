@@ -45,7 +45,10 @@ from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSess
 from waypost.model import NO_PORT, Instance, Record, ServiceName, SessionId
 from waypost.model._limits import TTL_MS_MAX, TTL_MS_MIN
 
-BATCH_MAX: Final = 2_000  # The hosts of a batch registration must fit in one write to the log.
+# The maximum number of hosts in a batch registration. The whole batch must fit in a single write to
+# the log.
+BATCH_MAX: Final = 2_000
+
 _NO_LEASE: Final = 0  # The `ttl_ms` of an instance that never expires.
 # The encoded record of a disabled host contains these bytes.
 _PACKED_DISABLED: Final = pack("nacos_disabled")

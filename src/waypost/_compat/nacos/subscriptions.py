@@ -67,11 +67,17 @@ class PushSubscription(ABC):
 
     def __init__(self, client: Subscriber, principal: Principal | None, size: int) -> None:
         self.client = client
-        self.size = size  # The approximate bytes that its names and filters use.
+
+        # The approximate number of bytes that the subscription's names and filters use.
+        self.size = size
+
         self.usage: Usage | None = identity_usage(principal)
         self.client_info = client.client_info_of(principal)
-        self.is_due = False  # Something has changed since the latest push was built.
-        self.is_dropped = False  # It has ended, although its client may still be running.
+        self.is_due = False  # Whether a change has occurred since the most recent push was built.
+
+        # Whether the subscription has ended although its client may still be running.
+        self.is_dropped = False
+
         self.push_id = ""
         self.pushed_ns = 0
 
@@ -111,7 +117,7 @@ class ServiceSubscription(PushSubscription):
     the registry delivers the events of a watch.
     """
 
-    is_slow = False  # An event only marks a push as due.
+    is_slow = False  # The subscription is never slow, because an event only marks a push as due.
 
     def __init__(
         self, client: Subscriber, principal: Principal | None, hosts: HostList, clusters: str

@@ -13,8 +13,13 @@ from waypost._compat.sync.location import Location
 from waypost.errors import Invalid, Rejected
 from waypost.model import ServiceName
 
-REQUESTS_MAX: Final = 8  # Concurrent requests besides watches. A sync must not overload a registry.
-TIMEOUT_S: Final = 30.0  # For a request. It must exceed the wait of Consul's blocking queries.
+# The maximum number of concurrent requests to a registry, not counting watches. The limit prevents
+# a sync from overloading the registry.
+REQUESTS_MAX: Final = 8
+
+# The timeout for a request to a registry. The timeout must be longer than the wait time of Consul's
+# blocking queries.
+TIMEOUT_S: Final = 30.0
 
 # The reason that a backend gives when it refuses to overwrite or delete an original.
 NOT_A_COPY: Final = (
@@ -22,7 +27,9 @@ NOT_A_COPY: Final = (
     "if it is obsolete."
 )
 
-_UNREADABLE_MAX: Final = 1_000  # Bounds the memory if a watched key prefix has much unrelated data.
+# The maximum number of malformed entries to track. The limit bounds memory use when a watched key
+# prefix contains a lot of unrelated data.
+_UNREADABLE_MAX: Final = 1_000
 
 
 class Backend(ABC):

@@ -27,7 +27,10 @@ lazy from waypost.model import NO_PORT, Instance
 # enough for the providers to register again.
 HOLD: Final = "5m"
 
-ROWS_MAX: Final = 200  # A table must not flood the terminal. JSON output has no limit.
+# The maximum number of rows to print in a table. The limit avoids flooding the terminal. It does
+# not apply to JSON output.
+ROWS_MAX: Final = 200
+
 _FILE: Final = click.Path(exists=True, dir_okay=False)
 
 

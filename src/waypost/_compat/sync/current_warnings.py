@@ -11,8 +11,12 @@ from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.sync")
 
-WARNING_CHARS_MAX: Final = 600  # A warning may quote arbitrarily long data from a registry.
-NAMES_MAX: Final = 10  # The further names in a warning. More would not fit in its length.
+# The maximum length of a warning. Warnings are truncated because they may quote arbitrarily long
+# data from a registry.
+WARNING_CHARS_MAX: Final = 600
+
+# The maximum number of further names in a warning. More would not fit in `WARNING_CHARS_MAX`.
+NAMES_MAX: Final = 10
 
 Topic = Literal["unreachable", "write_failed", "held", "skipped", "unreadable"]
 

@@ -13,11 +13,12 @@ from typing import Final, NamedTuple
 # after a network failure.
 WINDOW_S: Final = 30.0
 
-# The fewest removed instances that count as a mass disappearance. A small deployment can thus scale
-# down without a delay of the deletions.
+# The minimum number of removed instances that counts as a mass disappearance. With this minimum, a
+# small deployment can scale down without the sync delaying the deletions.
 MANY: Final = 10
 
-# The lower minimum after an outage, when the registry may have restarted without its data.
+# The minimum that replaces `MANY` after an outage, when the registry may have restarted without its
+# data.
 _MANY_AFTER_OUTAGE: Final = 2
 
 # The number of instances that must disappear within `DOUBT_S` for deletions to be delayed. It is
@@ -99,7 +100,9 @@ class MigrationEstimate:
         self._in_source = 0
         self._in_target = 0
         self._source_baseline = 0  # The source's count when the baselines were last reset.
-        # The target's smallest count since that reset, or None if a reset is due.
+
+        # The target's smallest count since the baselines were last reset, or None if a reset is
+        # due.
         self._target_baseline: int | None = None
 
     def update(self, *, in_source: int, in_target: int) -> None:

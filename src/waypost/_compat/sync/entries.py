@@ -89,7 +89,7 @@ class BackendEntry(msgspec.Struct, frozen=True, gc=False):
         return self.health in ("passing", "warning") and self.instance.weight != 0
 
 
-Entries = dict[str, BackendEntry]  # Those of one service, by key.
+Entries = dict[str, BackendEntry]  # The entries of one service, by key.
 Services = dict[ServiceName, Entries]
 
 

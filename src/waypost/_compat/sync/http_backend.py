@@ -21,18 +21,21 @@ from waypost.integrations.httpx._deferred_context import DeferredContext
 # requests to the registry.
 POLL_S: Final = 0.5
 
-# The pause as a multiple of the last poll's duration, so that the sync polls about a quarter of the
-# time.
+# The pause between polls, as a multiple of the time that the last poll took. With this value, the
+# sync spends about a quarter of its time polling.
 _PAUSES_PER_READ: Final = 3
 
-_PAUSE_S_MAX: Final = 10  # One slow poll must not delay changes for long.
-CONNECT_S: Final = 3.0  # Short, so that the sync quickly tries the next server.
+# The longest pause between polls, so that one slow poll does not delay changes for long.
+_PAUSE_S_MAX: Final = 10
+
+# The connection timeout. A short timeout lets the sync quickly try the next server.
+CONNECT_S: Final = 3.0
 
 
 class HttpBackend(SingleWrites):
     """The base class of the backends for registries with an HTTP API."""
 
-    root = ""  # The base path of the API, if the URL has no path.
+    root = ""  # The default base path of the API, used if the URL has no path.
     _http: httpx2.AsyncClient
     headers: dict[str, str]
 

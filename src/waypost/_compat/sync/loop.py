@@ -37,14 +37,18 @@ log = logging.getLogger("waypost.sync")
 # outage.
 RETRY: Final = Backoff(base_ms=500, cap_ms=5_000, growth=1.3)
 
-GATHER_S: Final = 0.02  # The delay before a comparison, so that a burst of changes is one batch.
+# The delay before comparing the registries, so that a burst of changes is handled as one batch.
+GATHER_S: Final = 0.02
 
 # How often to check whether a pending retry or a delayed deletion is due. The interval is much
 # shorter than the retry and deletion delays, so it adds little latency.
 TICK_S: Final = 0.5
 
-PROGRESS_S: Final = 5.0  # Between the progress messages of a long sync. Less would flood the log.
-STEPS_PER_WRITE: Final = 2_000  # Progress is reported between two calls of `Backend.write`.
+# The interval between progress messages during a long sync. A shorter interval would flood the log.
+PROGRESS_S: Final = 5.0
+
+# The maximum number of changes per `Backend.write` call. Progress is reported between calls.
+STEPS_PER_WRITE: Final = 2_000
 
 
 @asynccontextmanager

@@ -17,7 +17,8 @@ from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import PUBLIC, NacosName
 from waypost.errors import Rejected
 
-NAMES_PER_PAGE: Final = 500  # Large pages reduce the requests per poll.
+# The number of service names per list request. Large pages reduce the requests per poll.
+NAMES_PER_PAGE: Final = 500
 
 # The HTTP statuses with which Nacos responds to a path that it does not serve.
 NO_SUCH_API: Final = (404, 410, 501)
@@ -72,7 +73,7 @@ class NacosApi:
         # `HttpBackend.request`, which raises for an error status that `accept` omits.
         self._request = request
         self._namespace = namespace
-        self._base_path = _V1  # Or `_V3`, depending on the API version in use.
+        self._base_path = _V1  # The base path of the API version in use, `_V1` or `_V3`.
 
     async def detect_version(self) -> None:
         """Use the v1 API if the server has it, and otherwise the v3 API."""

@@ -23,12 +23,16 @@ from waypost._base.net.http.h1_parsers import ResponseReader
 from waypost._compat.sync.backend import TIMEOUT_S
 from waypost.errors import Unavailable
 
-AHEAD_MAX: Final = 100  # Requests per connection. Some proxies close a connection after 100.
-_READ_BYTES: Final = 1 << 20  # A large buffer lets one read return many responses.
+# The maximum number of requests per connection. Some proxies close a connection after 100 requests.
+AHEAD_MAX: Final = 100
 
-# After a read of fewer bytes, the client pauses so that more responses accumulate. The pause is
-# much shorter than the poll interval.
+# The size of the read buffer. A large buffer lets one read return many responses.
+_READ_BYTES: Final = 1 << 20
+
+# The read size below which the client pauses, so that more responses can accumulate.
 _FEW_BYTES: Final = 16_384
+
+# How long the client pauses after a small read. The pause is much shorter than the poll interval.
 _GATHER_S: Final = 0.02
 
 

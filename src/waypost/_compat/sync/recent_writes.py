@@ -19,7 +19,8 @@ import msgspec
 
 from waypost._compat.sync.entries import BackendEntry, Entries, SyncStep, address_of
 
-# For a rejected write. Most rejections are permanent, so sooner rarely helps.
+# The delay before retrying a rejected write. Most rejections are permanent, so retrying sooner
+# would rarely help.
 RETRY_S: Final = 10.0
 
 # The number of consecutive writes without effect after which an instance is reported. A single

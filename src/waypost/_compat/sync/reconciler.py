@@ -257,7 +257,7 @@ class _ServiceState(msgspec.Struct):
     # The source entries that have a `problem`. They count as missing from the source.
     unusable: list[BackendEntry] = []
     copies: Entries = {}  # The target's entries that were synced from the source.
-    others: Entries = {}  # The target's remaining entries.
+    others: Entries = {}  # The target's entries that were not synced from the source.
     removal_timers: dict[str, _RemovalTimer] = {}
     writes: RecentWrites = msgspec.field(default_factory=RecentWrites)
     migration: MigrationEstimate = msgspec.field(default_factory=MigrationEstimate)

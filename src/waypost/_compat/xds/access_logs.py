@@ -98,10 +98,9 @@ _GRPC_STATUSES: Final = {b"%d" % code.value[0]: code.name for code in grpc.Statu
 # How many logged headers or trailers are searched for the gRPC status. Envoy usually logs one.
 _HEADERS_MAX: Final = 16
 
-# The values of `AccessLogType`.
-_DOWNSTREAM_END = 6  # A call.
-_UPSTREAM_PERIODIC = 8  # An open attempt.
-_UPSTREAM_END = 9  # A finished attempt.
+_DOWNSTREAM_END = 6  # The `AccessLogType` of a call.
+_UPSTREAM_PERIODIC = 8  # The `AccessLogType` of an open attempt.
+_UPSTREAM_END = 9  # The `AccessLogType` of a finished attempt.
 
 # The number of overdue attempts that one reader remembers. Further ones count in every period.
 OVERDUE_MAX: Final = 256

@@ -27,7 +27,9 @@ _PROXY_SERVICES: Final = 64
 
 
 class AdmittedClient(NamedTuple):
-    principal: Principal | None  # None if the stream has unrestricted access.
+    # The client's identity and grants, or None if the stream has unrestricted access.
+    principal: Principal | None
+
     # The client's address, and the account that the stream's memory and CPU time count toward.
     info: ClientInfo
     # A function that raises an error once the stream must end. The stream calls it regularly.

@@ -12,7 +12,8 @@ from typing import Final
 
 from waypost._compat.xds.limits import size_of
 
-NAMES_AT_ONCE: Final = 128  # The resources to look up in one step. Encoding them takes up to 10 ms.
+# The number of resources to look up in one step. Encoding this many takes up to 10 ms.
+NAMES_AT_ONCE: Final = 128
 
 # The total length of the names in one step. Long percent-encoded names are slow to decode.
 _CHARS_AT_ONCE: Final = 16_384
@@ -28,7 +29,7 @@ class DirtyNames:
     __slots__ = ("_backlog", "_extra_size", "_is_in_pass", "_names", "_next_pass")
 
     def __init__(self) -> None:
-        self._names: dict[str, None] = {}  # Those that wait for a step, oldest first.
+        self._names: dict[str, None] = {}  # The names that are waiting for a step, oldest first.
         # The rest of a long list of names, which moves to `_names` one batch at a time.
         self._backlog: Iterator[str] = iter(())
         self._is_in_pass = False  # True if the latest step has left some names for the next step.

@@ -35,8 +35,11 @@ from waypost._server.registry.reads.offers import offers_for
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Instance, Record
 
-_WEIGHTS_SUM_MAX: Final = 2**32 - 1  # Clients require the sum to fit in a uint32.
-_FRACTION: Final = 1000  # Converts weights to integers, and preserves three decimal places.
+# The maximum sum of endpoint weights. Clients require the sum to fit in a uint32.
+_WEIGHTS_SUM_MAX: Final = 2**32 - 1
+
+# The factor that converts fractional weights to integers, preserving three decimal places.
+_FRACTION: Final = 1000
 
 # The site, the zone, the registered weight and the version that a locality's endpoints share.
 _Group = tuple[str, str, int, str]
@@ -57,7 +60,7 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
     sub_zone: str
     weight: int
     endpoints: tuple[XdsEndpoint, ...]
-    site: str = ""  # Sent as the xDS region. It is empty for the local site.
+    site: str = ""  # The site, which is sent as the xDS region. It is empty for the local site.
 
 
 def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[list[Locality]]:

@@ -52,7 +52,10 @@ class FrontClient:
 
     def __init__(self, client_info: ClientInfo, certificate: bytes, reader: _Reader) -> None:
         self.client_info = client_info
-        self.certificate = certificate  # In DER, or empty if the client presented none.
+
+        # The client's DER certificate, or empty bytes if it presented none.
+        self.certificate = certificate
+
         self._streams = 0
         self._reader = reader
         self._is_aborted = False
@@ -103,7 +106,10 @@ class Front:
         context: Callable[[], ssl.SSLContext | None] = lambda: None,
     ) -> None:
         self._context = context  # Returns the current TLS context, or None for a port without TLS.
-        self._clients: dict[str, FrontClient] = {}  # By the peer string that gRPC reports.
+
+        # The connected clients, keyed by the peer string that gRPC reports.
+        self._clients: dict[str, FrontClient] = {}
+
         self._connection_tracker = connection_tracker
         self._inner_port = inner_port
         self._tasks: set[asyncio.Task[None]] = set()

@@ -6,14 +6,14 @@ from typing import Final
 from waypost.errors import Invalid, Overloaded
 from waypost.model._limits import STRING_CHARS_MAX
 
-# Per subscription, to bound the memory of one client. A client that needs more resources can use a
-# wildcard subscription.
+# The maximum number of resource names per subscription. The limit bounds the memory that one client
+# can use. A client that needs more resources can use a wildcard subscription.
 NAMES_MAX: Final = 50_000
 
 _NAME_BYTES: Final = 128  # The approximate memory overhead of one subscribed name.
 
-# A request is parsed in one step. The limit leaves room for a client that reconnects with the
-# versions of 20,000 long resource names.
+# The maximum size of an xDS request, which is parsed in one step. The limit leaves room for a
+# client that reconnects with the versions of 20,000 long resource names.
 XDS_REQUEST_BYTES_MAX: Final = 2 << 20
 
 

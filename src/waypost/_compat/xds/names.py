@@ -35,7 +35,8 @@ GRPC: Final = "grpc"
 # The text before the cluster in a route's name, which distinguishes it from Envoy's own routes.
 ROUTE_PREFIX: Final = "waypost:"
 
-_CACHED: Final = 512  # One step of a stream parses each of its names many times.
+# The number of parsed names to cache. One step of a stream parses each of its names many times.
+_CACHED: Final = 512
 
 
 def service_of(name: str) -> ServiceName:

@@ -47,13 +47,14 @@ _IS_IDEMPOTENT: Final = {
 _HAS_IDEMPOTENCY_KEY: Final = {"name": "idempotency-key", "present_match": True}
 _ANY_PATH: Final[Message] = {"prefix": ""}
 
-CONNECT_TIMEOUT_S: Final = 5  # Envoy's default.
+# The timeout for connecting to an instance. It matches Envoy's default.
+CONNECT_TIMEOUT_S: Final = 5
 
 # How long Envoy keeps an idle HTTP/1.1 connection. uvicorn and Node close theirs after 5 s, and a
 # request sent at that moment would fail.
 _IDLE_CONNECTION_S: Final = 4
 
-# Replaces the default limit of 1,024 calls. Every client's integers can hold the value.
+# The limit that replaces the default of 1,024 calls. Every client's integers can hold the value.
 _UNLIMITED: Final = 2**31 - 1
 
 # The share of the open requests that may be retries. It matches Envoy's default.
@@ -63,7 +64,8 @@ _RETRY_PERCENT: Final = 20
 # once, which is more than 20% of a small service's.
 _RETRIES_OPEN_MIN: Final = 16
 
-_CONNECT_FAILURES_TO_EJECT: Final = 2  # In a row, as in the Python client.
+# The number of failed connections in a row that eject an instance, as in the Python client.
+_CONNECT_FAILURES_TO_EJECT: Final = 2
 
 # The share of failed calls that ejects an instance. It is high, because clients do not compare the
 # instance with its peers, and gRPC counts statuses such as `NOT_FOUND` as failures.

@@ -58,7 +58,8 @@ _ENTRY_US: Final = 7
 # has another cause, such as a garbage collection.
 _OVERRUN_MAX: Final = 5
 
-_UNPAID_US_MAX: Final = 50_000  # Enough for receiving a batch of messages.
+# The most unpaid time that can accumulate. It is enough for receiving a batch of messages.
+_UNPAID_US_MAX: Final = 50_000
 
 # The number of load reports per second that the node requests from all clients of one tenant.
 # Reading that many reports uses about half of the tenant's share of the budget.

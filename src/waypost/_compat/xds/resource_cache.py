@@ -55,11 +55,12 @@ from waypost.model._limits import STRING_CHARS_MAX
 
 log = logging.getLogger("waypost.api.xds")
 
-# The services that `_warn_unreachable` warns about, which bounds both the log and the memory.
+# The maximum number of services for which `_warn_unreachable` logs a warning. The limit bounds both
+# the log output and the memory used to track the warnings.
 _WARNED_MAX: Final = 1_000
 
-# A client can append any port to a service name, so one service can have a very large number of
-# resource names to cache.
+# The maximum number of cached resources per service. A client can append any port to a service
+# name, so one service can have a very large number of resource names.
 _NAMES_PER_SERVICE_MAX: Final = 48
 
 # The user agents of the gRPC libraries that get outlier detection. With outlier detection,
@@ -326,12 +327,17 @@ class FilteredResources:
         self._catalog = catalog
 
     def find(self, kind: Kind, requested: str, namespace: str = "") -> Resource | None:
+        """Return the resource with this name.
+
+        If the principal may not see the service, the resource has no endpoints.
+        """
         service = service_of(full_resource(requested, namespace))
         if service and not self._catalog().shows(service):
             return encode_resource(kind, requested, _referred_as(kind, requested, namespace))
         return self._whole.find(kind, requested, namespace)
 
     def call_settings(self, service: ServiceName) -> CallSettings:
+        """Return a service's call settings, or empty ones if the principal may not see it."""
         is_shown = self._catalog().shows(service)
         return self._whole.call_settings(service) if is_shown else NO_CALL_SETTINGS
 
@@ -370,6 +376,7 @@ class ClientView:
         return [short_resource(name, self.namespace) for name in names]
 
     def find(self, kind: Kind, name: str) -> Resource | None:
+        """Return the resource with this name, or None if the name is invalid."""
         is_grpc_cluster = kind == CDS and variant_of(name) == GRPC and service_of(name)
         if is_grpc_cluster and not any(library in self.client for library in _EJECTING_LIBRARIES):
             calls = self._finder.call_settings(service_of(full_resource(name, self.namespace)))

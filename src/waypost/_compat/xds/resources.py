@@ -48,8 +48,8 @@ IN_ORDER: Final = (CDS, EDS, LDS, RDS)
 # the changed resources and cannot delete any.
 FULL_STATE_KINDS: Final = frozenset((LDS, CDS))
 
-# When one instance changes, the cache avoids encoding the service's other instances again. The size
-# is sufficient for a large catalog.
+# The maximum number of encoded endpoints to cache. When one instance changes, the cache avoids
+# re-encoding the other instances of the service. The size is sufficient for a large catalog.
 _ENDPOINT_CACHE_MAX: Final = 32_768
 
 _MANAGER: Final = (
@@ -66,8 +66,8 @@ _BY_ADS: Final[Message] = {"ads": {}, "resource_api_version": "V3"}
 _SAME_SERVER: Final = class_of("envoy.config.core.v3.ConfigSource")()
 _SAME_SERVER.self.SetInParent()
 
-# A larger response is split, if the protocol variant allows that. The value is far below gRPC's
-# default message size limit of 4 MB.
+# The size above which a response is split, if the protocol variant allows splitting. The value is
+# far below gRPC's default message size limit of 4 MB.
 RESPONSE_BYTES_MAX: Final = 65_536
 
 

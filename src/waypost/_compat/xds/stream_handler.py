@@ -36,7 +36,8 @@ from waypost._server.runtime.chunking import cooperatively, joined, pause
 from waypost._server.runtime.scheduler import Priority
 from waypost.errors import WaypostError
 
-_REVISION_DIGITS_MAX: Final = 18  # In a client's version. Any such number fits in 63 bits.
+# The maximum length of the revision in a client's version. Any such number fits in 63 bits.
+_REVISION_DIGITS_MAX: Final = 18
 
 # If a stream ends this long after a response without an ACK, its client counts as cut off. gRPC
 # does not report whether the client has closed a stream, or has stopped responding to pings.
@@ -73,7 +74,7 @@ class _Ending(enum.Enum):
     """The way in which a gRPC call has ended."""
 
     CLOSED_BY_CLIENT = enum.auto()  # The client has closed its side of the call.
-    ENDED_BY_NODE = enum.auto()  # With a `WaypostError`.
+    ENDED_BY_NODE = enum.auto()  # This node has ended the call with a `WaypostError`.
     INTERRUPTED = enum.auto()  # The call was canceled, or has failed in another way.
 
 

@@ -35,17 +35,20 @@ from waypost.model import ServiceName
 
 log = logging.getLogger("waypost.api.xds")
 
-STREAMS_MAX: Final = 4_096  # Each batch of changes is checked against every open stream.
+# The maximum number of open streams. Each batch of changes is checked against every stream, so the
+# limit bounds the work per batch.
+STREAMS_MAX: Final = 4_096
 
 # The minimum pause after a batch of changes has been pushed to the streams. The pause combines
 # bursts of changes into one update without adding noticeable delay.
 ROUND_S: Final = 0.01
 
-# Per iteration of the event loop. Each woken stream sends an update, so a small number keeps other
-# requests from waiting long.
+# The maximum number of streams to wake per event loop iteration. Each woken stream sends an update,
+# so a small number keeps other requests from waiting long.
 WOKEN_AT_ONCE: Final = 8
 
-# Distinct rejections (NACKs) and unsupported requests. A client must not flood the log.
+# The maximum number of distinct rejections (NACKs) and unsupported requests to log. The limit
+# prevents a client from flooding the log.
 _LOGGED_PROBLEMS_MAX: Final = 256
 
 
@@ -69,8 +72,13 @@ class XdsStreams:
         reads.on_site_change(self._touch)
 
         self._open: dict[OpenStream, None] = {}
-        self._stop_watch: Callable[[], None] | None = None  # None while no stream is open.
-        self._changed: dict[ServiceName, None] = {}  # Since the latest round began.
+
+        # The function that ends the watch, or None while no stream is open.
+        self._stop_watch: Callable[[], None] | None = None
+
+        # The services that have changed since the latest round began.
+        self._changed: dict[ServiceName, None] = {}
+
         # The streams that the next round wakes, even if no changed service concerns them.
         self._to_wake: dict[OpenStream, None] = {}
         # True from the start of a round to the end of the pause that follows it.
@@ -78,7 +86,10 @@ class XdsStreams:
         # Whether a change has arrived since the latest round began, even one without services.
         self._has_new_changes = False
         self._loop = asyncio.get_running_loop()
-        self._logged_problems: set[tuple[Kind, str]] = set()  # The resource type and the reason.
+
+        # The resource type and the reason of each problem that has been logged.
+        self._logged_problems: set[tuple[Kind, str]] = set()
+
         self.responses = 0
         self.refused = 0
 

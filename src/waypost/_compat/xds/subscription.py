@@ -71,7 +71,9 @@ class ServiceIndex:
     __slots__ = ("_changes", "_records_changes", "_service_by_name", "names_by_service")
 
     def __init__(self, *, records_changes: bool) -> None:
+        # The names of each service. The inner dictionary serves as an ordered set.
         self.names_by_service: dict[ServiceName, dict[str, None]] = {}
+
         self._service_by_name: dict[str, ServiceName] = {}
         self._records_changes = records_changes
         self._changes: dict[ServiceName, bool] = {}
@@ -244,16 +246,19 @@ class Subscription[Sent]:
 
         # What the client wants.
         self.is_wildcard = False
-        self.names: dict[str, None] = {}  # Those that the client has requested explicitly.
+        self.names: dict[str, None] = {}  # The names that the client has requested explicitly.
         self._names_size = 0
         # The requested names by service. Parsing is slow, so a name is added at its first lookup.
         self.index = ServiceIndex(records_changes=kind == EDS)
 
         # What the client has, and what it still has to get.
-        self.sent: dict[str, Sent] = {}  # The resources or their versions, by name.
+
+        # The resources or versions that were sent to the client, keyed by name.
+        self.sent: dict[str, Sent] = {}
+
         self.dirty = DirtyNames()
         self.outstanding: Response | None = None
-        self.must_respond = False  # Even if the response is empty.
+        self.must_respond = False  # True if a response must be sent, even if it is empty.
 
         # Only for a subscription to clusters.
 

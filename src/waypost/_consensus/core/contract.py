@@ -90,17 +90,22 @@ __all__ = [
 ]
 
 Seq = int  # The sequence number of a write. Each core counts from 1, without gaps.
-RequestId = int  # Chosen by the driver. The core returns exactly one result for each id.
 
-FOREVER: Ns = (1 << 63) - 1  # Stands for "never" or "none". Above every real time and log index.
+# A request id chosen by the driver. The core returns exactly one result for each id.
+RequestId = int
 
-Message = CoreMessage  # From one core to another. The driver treats it as opaque.
+# A value above every real time and log index, which stands for "never" or "none".
+FOREVER: Ns = (1 << 63) - 1
 
-# "pre" means that the node is running a pre-vote. A core never reports "learner", because
-# non-voting nodes do not run a core.
+# A message from one consensus core to another. The driver treats the message as opaque.
+Message = CoreMessage
+
+# The role of a node. `pre` means that the node is running a pre-vote. A core never reports
+# `learner`, because non-voting nodes do not run a core.
 Role = Literal["follower", "pre", "candidate", "leader", "learner", "recovering"]
 
-Outcome = Literal["committed", "refused", "lost", "unknown"]  # `Done` explains the values.
+# How a proposal has ended. `Done` explains the values.
+Outcome = Literal["committed", "refused", "lost", "unknown"]
 
 
 class HardState(msgspec.Struct, frozen=True, gc=False):
@@ -114,8 +119,8 @@ class HardState(msgspec.Struct, frozen=True, gc=False):
 
     commit: Index = 0  # A lower bound on the commit index.
 
-    # The disk may have lost votes or acknowledged entries. The node does not vote until it has
-    # caught up with the leader, which clears this flag.
+    # True if the disk may have lost votes or acknowledged entries. While this flag is set, the node
+    # does not vote. The flag is cleared once the node has caught up with the leader.
     suspect: bool = False
 
 
@@ -173,7 +178,8 @@ class Boot(msgspec.Struct, frozen=True, gc=False):
     snap: SnapshotMeta = NO_SNAPSHOT
     entries: tuple[Entry, ...] = ()  # The contiguous log entries after `snap`.
 
-    # Entries that were written to disk but are unreadable, and must be fetched again from a peer.
+    # The indexes of entries that were written to disk but can no longer be read. These entries must
+    # be fetched again from a peer.
     faulty: tuple[Index, ...] = ()
 
     # The latest epoch started on this node, or None if its record is unreadable or missing.
@@ -201,7 +207,9 @@ class Status(msgspec.Struct, frozen=True, gc=False):
     last: Index
     durable: Index
     commit: Index
-    sealed: Index  # The committed Seal entry that ended this epoch, or 0 if it is still open.
+
+    # The index of the committed Seal entry that ended this epoch, or 0 if the epoch is still open.
+    sealed: Index
 
     # The latest time at which the local state was known to be up to date, on the clock of the `now`
     # arguments. On a leader, this is the send time of the latest heartbeat that a quorum has
@@ -232,16 +240,20 @@ class Done(msgspec.Struct, frozen=True, gc=False):
 class Ready(msgspec.Struct, frozen=True, gc=False):
     """The work that the driver must perform next."""
 
-    commit: Index  # The driver applies the entries up to this index, and then calls `applied`.
+    # The commit index. The driver applies the entries up to this index and then calls `applied`.
+    commit: Index
 
     # The (recipient, message) pairs that the driver may send immediately. The protocol tolerates
     # messages being reordered, duplicated or dropped.
     send: tuple[tuple[Nid, Message], ...] = ()
 
-    write: Write | None = None  # The driver submits it, and calls `persisted` once it is durable.
+    # A write to submit to the disk. The driver calls `persisted` once the write is durable.
+    write: Write | None = None
+
     done: tuple[Done, ...] = ()
 
-    # Confirmed reads. The driver may serve each once it has applied the entries up to its index.
+    # The confirmed reads, as (request id, log index) pairs. The driver may serve a read once the
+    # state machine has applied the entries up to that index.
     reads: tuple[tuple[RequestId, Index], ...] = ()
 
     reads_failed: tuple[RequestId, ...] = ()  # The reads that this core could not confirm.

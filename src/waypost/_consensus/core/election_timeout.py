@@ -22,8 +22,8 @@ PAUSE_FACTOR: Final = 3
 # long pauses could delay failover indefinitely.
 TIMEOUT_FACTOR_MAX: Final = 5
 
-# How long a pause is remembered, as a multiple of the configured timeout. The period is long so
-# that the timeout does not shrink again between occasional pauses.
+# How long a pause is remembered, as a multiple of the configured election timeout. The period is
+# long so that the election timeout does not shrink again between occasional pauses.
 PAUSE_MEMORY_TIMEOUTS: Final = 64
 
 
@@ -42,7 +42,9 @@ class ElectionTimeout:
         self._worst: Ns = 0
         self._previous_worst: Ns = 0
         self._period_end: Ns = 0
-        self.limit: Ns = election  # The current timeout. Never less than the configured one.
+
+        # The current election timeout, which is never less than the configured timeout.
+        self.limit: Ns = election
 
     def note_pause(self, silence: Ns, now: Ns) -> None:
         """Record that a message arrived after a gap of ``silence`` nanoseconds."""

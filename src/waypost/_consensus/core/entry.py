@@ -42,13 +42,18 @@ Nid = int
 
 KIND_BATCH = 0
 KIND_SEAL = 1
-KIND_NOOP = 2  # A new Raft leader appends this empty entry to commit those of earlier terms.
+
+# The kind of an empty (no-op) entry. A new Raft leader appends a no-op entry in order to commit the
+# entries of earlier terms.
+KIND_NOOP = 2
 
 # The lowest frame kind of the write-ahead log's own records, which are never sent to other nodes.
 LOCAL_KINDS = 0x80
 
 HEADER_BYTES = 48
-PAYLOAD_BYTES_MAX = 64 << 20  # Bounds the memory needed to read a single frame.
+
+# The maximum size of a payload. The limit bounds the memory needed to read a single frame.
+PAYLOAD_BYTES_MAX = 64 << 20
 
 # The header without its first field, which is the checksum of these bytes.
 _TAIL = struct.Struct("<IIBBHQQQII")
@@ -71,7 +76,8 @@ class Ballot(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False)
     node: Nid
 
 
-NO_BALLOT = Ballot(epoch=0, round=0, node=0)  # Sorts before every real ballot.
+# The absence of a ballot. It sorts before every real ballot.
+NO_BALLOT = Ballot(epoch=0, round=0, node=0)
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):

@@ -16,8 +16,10 @@ from waypost._consensus.core.entry import NO_BALLOT, Ballot, Index, Nid
 
 
 class Peer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A node's name and the address that other nodes use to connect to the node."""
+
     name: str
-    address: str  # As host:port. It may be empty in a single-node cluster.
+    address: str  # The address as `host:port`. In a single-node cluster, the address may be empty.
     key: bytes = b""  # The SHA-256 of the node's public key. Empty if the cluster has no secret.
 
 
@@ -25,10 +27,14 @@ class Proposed(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The payload of a Seal entry, which describes the next epoch."""
 
     number: int
-    engine: str  # "local", "raft", "paxos" or "etcd".
+    engine: str  # The consensus engine: `local`, `raft`, `paxos` or `etcd`.
     members: dict[Nid, Peer]
-    first_leader: Nid  # Starts as leader without an election. 0 if the members must elect one.
-    settings: dict[str, str] = {}  # Specific to the engine, such as etcd's endpoints and prefix.
+
+    # The node that starts as leader without an election, or 0 if the members must elect a leader.
+    first_leader: Nid
+
+    # Engine-specific settings, such as the etcd endpoints and key prefix.
+    settings: dict[str, str] = {}
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -38,14 +44,17 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     number: int
     engine: str
-    members: dict[Nid, Peer]  # The voting nodes (at least one). All other nodes are learners.
-    first: Index  # The first entry in this epoch.
+
+    # The voting nodes (at least one). All other nodes replicate the log as learners.
+    members: dict[Nid, Peer]
+
+    first: Index  # The log index of the first entry in this epoch.
     first_leader: Nid = 0
 
     # The ballot of the previous epoch's last entry, or `NO_BALLOT` for the first epoch.
     seal_ballot: Ballot = NO_BALLOT
 
-    # The previous epoch's members, from which new ones fetch the log.
+    # The members of the previous epoch. New members fetch the existing log from these nodes.
     sources: dict[Nid, Peer] = {}
 
     settings: dict[str, str] = {}

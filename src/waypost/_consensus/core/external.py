@@ -63,7 +63,7 @@ class _PendingRequest(msgspec.Struct, frozen=True, gc=False):
     request_id: RequestId
     is_read: bool
     size: int
-    until: Ns  # The request is rejected at this time, unless the adapter has taken it.
+    until: Ns  # The time at which the request is rejected unless the adapter has taken it.
 
 
 class ExternalRequests:
@@ -81,7 +81,9 @@ class ExternalRequests:
         self._outbox: list[ExternalRequest] = []
         self._pending: dict[int, _PendingRequest] = {}  # Ordered from oldest to newest.
         self._pending_bytes = 0
-        self.opening_number = 0  # Numbers the pending request for the opening entry. 0 if none.
+
+        # The number of the pending request for the opening entry, or 0 if there is none.
+        self.opening_number = 0
 
         self.done: list[Done] = []
         self.reads: list[tuple[RequestId, Index]] = []

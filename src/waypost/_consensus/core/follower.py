@@ -109,7 +109,7 @@ class Follower:
         self.ballot = ballot
         self.leader = leader
         self.last_contact: Ns = state.now  # When the leader's last `Append` arrived.
-        self.rest: Ns = 0  # The rest that the leader announced in that message.
+        self.rest: Ns = 0  # The rest that the leader announced in its last `Append`.
 
         # True until the leader reports that it lacks a quorum, or has probably exited.
         self.leader_can_commit = True
@@ -130,7 +130,9 @@ class Follower:
         self._is_ack_due = False
         self._is_ack_urgent = False  # If True, the ack does not wait for disk writes.
         self._has_rejected = False  # True from a rejected append until the next matching one.
-        self._hint: Index | None = None  # Where the leader should retry, if a rejection is pending.
+
+        # The index from which the leader should retry, or None if no rejection is pending.
+        self._hint: Index | None = None
 
     def on_append(self, message: Append) -> None:
         """Process the heartbeat fields of an ``Append`` message.

@@ -66,9 +66,12 @@ class Journal:
         self.accepted = hard.accepted
         self.suspect = hard.suspect
 
-        self.seq: Seq = 0  # The last write that `take` returned.
-        self.durable_seq: Seq = 0  # The last write that is durable.
-        self.hard_seq: Seq = 0  # The write that contains the latest hard state.
+        self.seq: Seq = 0  # The sequence number of the last write returned by `take`.
+        self.durable_seq: Seq = 0  # The sequence number of the last write that is durable.
+
+        # The sequence number of the write that contains the latest hard state.
+        self.hard_seq: Seq = 0
+
         self.durable: Index = log.last
         self._written: Index = log.last  # The last index submitted to the disk.
 

@@ -33,9 +33,9 @@ _FULL_DISK_RETRY = 20
 # sync and start a new log segment.
 _FASTER_DISK = 4
 
-# A probe is an `Append` that tests whether a follower's log matches the leader's. Probes usually
-# succeed, so including entries saves a round trip. Their total size is small so that a rejected
-# probe wastes little bandwidth.
+# The maximum total size of the entries in a probe. A probe is an `Append` message that tests
+# whether a follower's log matches the leader's log. Probes usually succeed, so including entries
+# saves a round trip. The limit is small so that a rejected probe wastes little bandwidth.
 _PROBE_BYTES_MAX = 16 << 10
 
 # How long to wait for a peer to acknowledge a snapshot, as a multiple of the election timeout. The
@@ -74,15 +74,21 @@ class Progress:
 
     def __init__(self, nid: Nid, next_: Index, now: Ns) -> None:
         self.nid = nid
-        self.match: Index = 0  # Up to here, the peer's log is durable and matches the leader's.
-        self.next: Index = next_  # The next entry to send.
+
+        # The index up to which the peer's log is durable and matches the leader's log.
+        self.match: Index = 0
+
+        self.next: Index = next_  # The index of the next entry to send.
         self.is_probing = True
 
-        # No more entries are sent until the peer responds, or until the next heartbeat.
+        # True while the leader is waiting for the peer to respond before it sends more entries. The
+        # next heartbeat resets this flag.
         self.is_paused = False
 
-        self.is_due = True  # An append must be sent even if there are no new entries.
-        self.snapshot_index: Index = 0  # The snapshot being sent, or 0 if there is none.
+        self.is_due = True  # True if an append must be sent even when there are no new entries.
+
+        # The index of the snapshot being sent, or 0 if no transfer is in progress.
+        self.snapshot_index: Index = 0
 
         # When to resume replication if the peer never acknowledges the snapshot. It is `FOREVER`
         # while the snapshot is still being sent.
@@ -94,8 +100,12 @@ class Progress:
         self.sent_commit: Index = 0
         self.acked_round = 0
         self.last_contact: Ns = now
-        self.echo: Ns = 0  # The timestamp in the peer's latest ack. The next append returns it.
-        self.disk_latency: Ns = 0  # How long a write takes on the peer, by its latest ack.
+
+        # The peer's timestamp in its latest ack, which the next append sends back to it.
+        self.echo: Ns = 0
+
+        # How long a write takes on the peer's disk, according to its latest ack.
+        self.disk_latency: Ns = 0
 
     def probe(self, next_: Index) -> None:
         """Start searching backward from ``next_`` for the last entry that both logs share."""
@@ -159,10 +169,15 @@ class LeadershipTransfer:
         self._state = state
         self._ballot = ballot
         self._peers = peers
-        self.target: Nid = 0  # 0 if no transfer is in progress.
+
+        # The target of the current transfer, or 0 if no transfer is in progress.
+        self.target: Nid = 0
+
         self._abandon_at: Ns = 0
         self._has_sent_handoff = False  # True if a Handoff was sent since the last heartbeat.
-        self._full_disk_retry_at: Ns = 0  # With a full disk, no new transfer starts before this.
+
+        # The earliest time at which a leader with a full disk starts another transfer.
+        self._full_disk_retry_at: Ns = 0
 
     def start(self, to: Nid) -> None:
         state = self._state

@@ -38,16 +38,20 @@ class Log:
         self, epoch: int, snap: SnapshotMeta, entries: Sequence[Entry], faulty: Sequence[Index]
     ) -> None:
         self._epoch = epoch
-        self._entries: list[Entry] = []  # The entry at `index` has the position `index - base - 1`.
-        self.faulty: list[Index] = []  # The damaged entries, in ascending order.
 
-        # The Seal entry that ends this epoch, or 0 if the log has none. It may be uncommitted.
+        # The entries in memory. The entry at an index has the position `index - base - 1`.
+        self._entries: list[Entry] = []
+
+        self.faulty: list[Index] = []  # The indexes of the damaged entries, in ascending order.
+
+        # The index of the Seal entry that ends this epoch, or 0 if the log has no such entry. The
+        # entry is not necessarily committed.
         self.seal: Index = 0
 
         self.base: Index  # The index just before the first entry in memory.
         self.base_ballot: Ballot
         self._chain: int  # The header checksum of the entry at `base`.
-        self.last: Index  # Equals `base` if the log is empty.
+        self.last: Index  # The index of the last entry, or `base` if the log is empty.
 
         self.reset_to(snap)  # Sets the four attributes above.
         self._entries += entries
@@ -148,6 +152,7 @@ class Log:
         self._look_for_seal(entries)
 
     def truncate(self, index: Index) -> None:
+        """Remove the entries from ``index`` onward."""
         assert index > self.base, (
             f"Cannot truncate at {index}, because the log starts after {self.base}."
         )

@@ -128,7 +128,10 @@ class MemberState:
         self.seen = self.journal.promised
 
         self.has_space = True
-        self.has_reserve = False  # The disk is full, but proposals fit in allocated log space.
+
+        # True if proposals still fit in allocated log space although the disk is full.
+        self.has_reserve = False
+
         self.proposals = PendingProposals(me)
         self.freshness = Freshness()
 

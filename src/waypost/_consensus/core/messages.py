@@ -26,24 +26,27 @@ class Prepare(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     ballot: Ballot
     pre: bool  # True for a pre-vote, which does not change the voter's state.
 
-    # Shows how recent the candidate's log is. Raft uses the ballot of the last log entry. Paxos
-    # uses the latest ballot that the candidate has accepted.
+    # The ballot that shows how recent the candidate's log is. Raft uses the ballot of the last log
+    # entry. Paxos uses the latest ballot that the candidate has accepted.
     accepted: Ballot
 
     last: Index  # The last index in the candidate's log.
     commit: Index
 
-    # True in a leadership transfer. Voters may then vote although the leader is still alive.
+    # True if the election is part of a leadership transfer. Voters may then grant their vote even
+    # though the current leader is still alive.
     force: bool = False
 
 
 class Promise(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     """The response to ``Prepare``."""
 
-    ballot: Ballot  # The requested ballot if the vote was granted, else the highest promised one.
+    # The requested ballot if the vote was granted, or else the voter's highest promised ballot.
+    ballot: Ballot
+
     pre: bool
     ok: bool
-    accepted: Ballot  # Shows how recent the voter's log is. See `Prepare.accepted`.
+    accepted: Ballot  # The ballot that shows how recent the voter's log is. See `Prepare.accepted`.
     last: Index
     first: Index = 0  # Where `suffix` starts, or 0 if there is no suffix.
 
@@ -76,7 +79,8 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     # False if the leader cannot reach a quorum. Other members may then start an election.
     connected: bool = True
 
-    age: Ns = 0  # How long before sending this the leader last had a quorum confirm its leadership.
+    # How long before sending this message the leader last confirmed its leadership with a quorum.
+    age: Ns = 0
 
     # The latest `Ack.sent` that the leader received from this follower. The follower uses it and
     # `age` to calculate how stale the local state may be.
@@ -102,8 +106,8 @@ class Ack(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     held: Index  # The highest index up to which the follower's in-memory log matches the leader's.
     round: int  # The latest `Append.round` received, or 0 if this ack must not count for a quorum.
 
-    # If the append was rejected, the highest index at which the two logs may still match. The
-    # leader retries with the entries that follow it.
+    # The highest index at which the two logs may still match, if the append was rejected. The
+    # leader retries with the entries that follow this index.
     hint: Index = 0
 
     # The ballot of the follower's entry at `hint`. When the leader searches for a common entry, it
@@ -122,7 +126,7 @@ class Read(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
     """A follower's request for a read index."""
 
     ballot: Ballot
-    number: int  # The response repeats it.
+    number: int  # The number of this request, which the response repeats.
 
 
 class ReadAt(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
@@ -144,7 +148,7 @@ class LogHello(msgspec.Struct, frozen=True, array_like=True, tag=8, gc=False):
     """A request for each peer's promised ballot, sent by a member whose disk may have lost data."""
 
     ballot: Ballot
-    nonce: int  # Random. The sender ignores responses that do not repeat it.
+    nonce: int  # A random number. The sender ignores responses that do not repeat it.
 
 
 class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False):
@@ -158,7 +162,8 @@ class LogHelloAck(msgspec.Struct, frozen=True, array_like=True, tag=9, gc=False)
     nonce: int
     leads: bool
 
-    # The leader's last index. The recovering member must replicate up to it before it votes again.
+    # The last index in the leader's log. The recovering member must replicate the log up to this
+    # index before it may vote again.
     last: Index
 
 

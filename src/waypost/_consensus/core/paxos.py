@@ -210,6 +210,7 @@ class PaxosCore(ReplicatedCore):
         follower.is_synchronised = True
 
     def _trim(self, last: Index) -> None:
+        """Remove the entries after ``last`` from memory and from the disk."""
         state = self._state
         assert last >= state.commit, (
             f"Cannot trim to {last}, below the commit index {state.commit}."

@@ -45,7 +45,7 @@ class PendingProposals:
         self.uncommitted_bytes = 0  # The total size of the proposals in `_waiting`.
 
         # The deadline for proposals that were still pending when this node lost leadership. After
-        # it, their outcome is reported as unknown.
+        # the deadline, the outcome of these proposals is reported as unknown.
         self.deadline: Ns = FOREVER
 
     def refuse(self, request_id: RequestId, hint: Nid) -> None:
@@ -118,6 +118,7 @@ class PendingProposals:
         self._keep([])
 
     def _keep(self, orphans: list[_Orphan]) -> None:
+        """Replace the list of orphans, and cancel the deadline if none are left."""
         self._orphans = orphans
         if not orphans:
             self.deadline = FOREVER

@@ -49,8 +49,8 @@ class ReadRounds:
     )
 
     def __init__(self) -> None:
-        self.newest = 0  # The latest round that has started.
-        self.confirmed = 0  # The latest round that a quorum has acknowledged.
+        self.newest = 0  # The number of the latest round that has started.
+        self.confirmed = 0  # The number of the latest round that a quorum has acknowledged.
 
         # The start of the latest heartbeat round that a quorum acknowledged, or 0 if none.
         self.confirmed_at: Ns = 0
@@ -181,7 +181,7 @@ class Freshness:
     def __init__(self) -> None:
         self.at: Ns = 0  # When the state machine was last known to be up to date, or 0 if unknown.
         self._applied: Index = 0
-        self._sample_time: Ns = 0  # 0 if no sample is pending.
+        self._sample_time: Ns = 0  # The time of the pending sample, or 0 if no sample is pending.
         self._sample_commit: Index = 0
 
     def offer(self, timestamp: Ns, commit: Index) -> None:

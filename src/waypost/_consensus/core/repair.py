@@ -20,14 +20,15 @@ from waypost._consensus.core.follower import Follower
 from waypost._consensus.core.member_state import MemberState
 from waypost._consensus.core.messages import LogHello, LogHelloAck, Repair, Repaired
 
-_REPAIRS_AT_ONCE = 64  # Entries per request. The limit keeps the messages small.
+# The maximum number of entries to repair per request. The limit keeps the messages small.
+_REPAIRS_AT_ONCE = 64
 
 
 class DiskRepair:
     def __init__(self, state: MemberState) -> None:
         self._state = state
 
-        # Peers repeat this number, so that responses to an earlier repair are ignored.
+        # A random number that peers repeat, so that responses to an earlier repair are ignored.
         self._nonce = int(state.random() * (1 << 52))
 
         # The highest promised ballot that each peer reported.
@@ -36,7 +37,8 @@ class DiskRepair:
         # The response of the newest leader. This node must catch up to its `last` index.
         self._leader_ack: LogHelloAck | None = None
 
-        self.at: Ns = state.now if self._is_needed else FOREVER  # When to send the next requests.
+        # The time at which to send the next repair requests.
+        self.at: Ns = state.now if self._is_needed else FOREVER
 
     @property
     def _is_needed(self) -> bool:

@@ -58,9 +58,10 @@ class Campaign(msgspec.Struct, eq=False):
     # The election that timed out before this pre-vote. Late promises can still win it.
     overdue: Campaign | None = None
 
-    __repr__ = repr_without("promises")  # Their log entries can hold secrets.
+    __repr__ = repr_without("promises")  # The promises' log entries can hold secrets.
 
     def is_granted_by(self, promise: Promise) -> bool:
+        """Return True if the response grants a vote, and belongs to this election."""
         return promise.ok and promise.ballot == self.ballot and promise.pre == self.is_pre
 
     def add_vote(self, src: Nid, promise: Promise) -> None:
@@ -87,7 +88,7 @@ class ElectionTimer:
     def __init__(self, state: MemberState) -> None:
         self._state = state
 
-        # Until then, the peers are probably still writing their promises to disk.
+        # The time until which the peers are probably still writing their promises to disk.
         self._peers_write_until: Ns = 0
 
         # If no leader has been promised in this epoch, there is no need to wait for its heartbeat.
@@ -196,7 +197,9 @@ class Roles(ABC):
         self._repair = DiskRepair(state)
         self._election_timer = ElectionTimer(state)
         self._reported_commit: Index = 0  # The commit index in the last `Ready`.
-        self._status_is_due = True  # The next `Ready` must include the status.
+
+        # True if the next output for the driver must include the status.
+        self._status_is_due = True
 
         # The node designated as the first leader may skip the election only if the epoch has no
         # entries yet. If there are entries, the epoch has already had a leader.
@@ -454,6 +457,7 @@ class Roles(ABC):
         self._status_is_due = True
 
     def _append_entry(self, kind: int, payload: bytes = b"") -> Index:
+        """Append a new entry in the leader's ballot and return its index."""
         assert self._leader is not None
         log = self._state.log
         entry = encode(log.last + 1, self._leader.ballot, kind, payload, log.chain)

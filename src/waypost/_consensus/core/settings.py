@@ -24,31 +24,34 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # delay that they tolerate.
     rest: Ns = 50 * _MS
 
-    # Limits the entries in one message. Heartbeats share the connection, so a very large message
-    # would delay them. An entry that exceeds the limit is sent in a separate message.
+    # The maximum total size of the entries in one message. Heartbeats share the connection, so a
+    # very large message would delay them. An entry that exceeds the limit is sent in a separate
+    # message.
     append_bytes_max: int = 256 << 10
 
-    # Limits the unacknowledged bytes in flight to one peer, and thus the data buffered for a slow
-    # peer. The default allows 16 full-size messages.
+    # The maximum number of unacknowledged bytes in flight to one peer. This limits the data
+    # buffered for a slow peer. The default allows 16 full-size messages to be in flight.
     window_bytes: int = 4 << 20
 
-    # Above this limit, the leader rejects new proposals. This bounds memory use while the followers
-    # are slow or unreachable.
+    # The maximum total size of the uncommitted entries on a leader. Above this limit, the leader
+    # rejects new proposals. This bounds memory use while the followers are slow or unreachable.
     uncommitted_bytes_max: int = 16 << 20
 
-    # Limits the entries that a voter attaches to a promise (Paxos only). If the candidate is
-    # missing more data than this, the promise does not count. The default equals
-    # `uncommitted_bytes_max`, so that a leader's uncommitted entries normally fit.
+    # The maximum total size of the log entries that a voter attaches to a promise (Paxos only). If
+    # the candidate is missing more data than this, the voter's promise does not count. The default
+    # equals `uncommitted_bytes_max`, so that a leader's uncommitted entries normally fit.
     suffix_bytes_max: int = 16 << 20
 
     # How many entries stay in memory after a snapshot has included them. They let a lagging
     # follower catch up without an expensive snapshot transfer.
     trailing_entries: int = 10_000
 
-    trailing_bytes: int = 64 << 20  # Also limits the size of those entries, which can be large.
+    # The maximum total size of the entries that are kept in memory after a snapshot.
+    # `trailing_entries` alone would not bound memory use, because entries can be large.
+    trailing_bytes: int = 64 << 20
 
-    # Limits the reads that wait for confirmation by a quorum. Additional reads fail immediately.
-    # This bounds memory use while the quorum is unreachable.
+    # The maximum number of reads that may be waiting for confirmation by a quorum. Additional reads
+    # fail immediately. This bounds memory use while the quorum is unreachable.
     reads_max: int = 10_000
 
     @property

@@ -43,7 +43,8 @@ from waypost._consensus.core.entry import encode
 from waypost._consensus.core.pending_proposals import WaitingProposal
 from waypost.errors import Invalid, ProtocolViolation
 
-# Bounds memory use while the disk is slow. The Raft and Paxos cores use the same default.
+# The maximum total size of uncommitted entries. The limit bounds memory use while the disk is slow.
+# The Raft and Paxos cores use the same default.
 UNCOMMITTED_BYTES_MAX = 16 << 20
 
 

@@ -21,31 +21,36 @@ from waypost._consensus.epochs.local_log import LocalLog
 from waypost._consensus.epochs.peer_messages import UNKNOWN_AGE, Fetch, Fetched
 from waypost._consensus.epochs.step import Outbox
 
-# Limits the entries in one response to a learner. A larger response would delay other messages on
-# the same connection.
+# The maximum total size of the entries in one response to a learner. A larger response would delay
+# other messages on the same connection.
 FETCHED_BYTES_MAX = 1 << 20
 
-# How many election timeouts an inactive learner is still tracked. A running learner sends a request
-# at least once per timeout, so this value tolerates many lost requests.
+# How long to keep tracking an inactive learner, as a multiple of the election timeout. A running
+# learner sends a request at least once per election timeout, so this value tolerates many lost
+# requests.
 FORGOTTEN_AFTER_ELECTIONS = 20
 
-# A peer whose data is older than this many election timeouts is probably cut off from the leader,
-# so the learner fetches from another peer. The limit is long enough for a normal election to
-# finish.
+# The maximum age of a peer's data, as a multiple of the election timeout. A peer with older data is
+# probably cut off from the leader, so the learner fetches from another peer instead. The limit is
+# long enough for a normal election to finish.
 STALE_AFTER_ELECTIONS = 4
 
 
 class Learner(msgspec.Struct):
     """The progress of a learner that fetches from this node."""
 
-    commit: Index  # The last committed entry that the learner has.
+    commit: Index  # The index of the last committed entry that the learner has.
     echo: Ns  # The timestamp of the learner's latest request, which the response repeats.
     number: int  # The newest epoch number that the learner reported.
     has_voted: bool  # True if the learner may have been a voting member before.
     last_contact: Ns
     due: Ns  # When to send an empty response if there are no new entries.
-    was_answered: bool = False  # Refers to the learner's latest `Fetch`.
-    snapshot: Index = 0  # The snapshot being sent to the learner, or 0 if there is none.
+
+    # True if this node has responded to the learner's latest `Fetch` request.
+    was_answered: bool = False
+
+    # The index of the snapshot being sent to the learner, or 0 if there is none.
+    snapshot: Index = 0
 
 
 class CatchUpSender:
@@ -201,7 +206,7 @@ class CatchUp:
         self._sent_at: Ns | None = None  # The time of the latest request since ``start``.
         self.deadline: Ns = FOREVER  # When to send or retry the next `Fetch`.
         self._freshness = Freshness()
-        self.leader: Nid = 0  # As reported in the latest response, or 0 if unknown.
+        self.leader: Nid = 0  # The leader reported in the latest response, or 0 if unknown.
 
     @property
     def fresh(self) -> Ns:

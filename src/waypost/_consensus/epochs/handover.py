@@ -44,10 +44,12 @@ from waypost.errors import ProtocolViolation
 # epoch while it is waiting, so the timeout is short.
 SEAL_TIMEOUT: Ns = 300_000_000
 
-# The delay before an announcement is first repeated. A lost one can stall writes, so it is short.
+# The delay before an announcement is first repeated. A lost announcement can stall writes, so the
+# delay is short.
 FIRST_WAIT: Ns = 50_000_000
 
-# The longest delay between repetitions. Backing off limits the traffic to nodes that are down.
+# The maximum delay between repeated announcements. Backing off to this delay limits the traffic
+# sent to nodes that are down.
 LAST_WAIT: Ns = 2_000_000_000
 
 
@@ -60,7 +62,7 @@ class SealWait:
     """
 
     def __init__(self) -> None:
-        # Announced by a peer. None unless the node is waiting.
+        # The epoch that a peer has announced, or None if the node is not waiting.
         self.next_epoch: Epoch | None = None
 
         self.deadline: Ns = FOREVER

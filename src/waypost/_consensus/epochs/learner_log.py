@@ -61,6 +61,7 @@ class LearnerLog:
 
     @property
     def faulty(self) -> tuple[Index, ...]:
+        """The indexes of entries that cannot be read."""
         return tuple(sorted(self._faulty))
 
     def slice(self, first: Index, last: Index) -> Sequence[Entry]:
@@ -167,6 +168,7 @@ class LearnerLog:
         return truncate_from
 
     def compact(self, snap: SnapshotMeta) -> None:
+        """Drop the entries that a durable snapshot covers."""
         assert snap.index <= self.commit, f"Snapshot {snap.index} covers uncommitted entries."
         if snap.index > self.snap.index:
             self._drop_up_to(snap)

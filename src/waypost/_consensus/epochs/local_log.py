@@ -38,7 +38,8 @@ from waypost._consensus.epochs.pending_requests import OPENING_ENTRY, PendingReq
 from waypost._consensus.epochs.step import Outbox, Step
 from waypost.errors import ProtocolViolation
 
-# The last argument is True if the node may become the first leader without an election.
+# A function that creates the consensus core for an epoch. The last argument is True if the node may
+# become the first leader without an election.
 MakeCore = Callable[[Epoch, Boot, bool], Core]
 
 
@@ -53,8 +54,13 @@ class KnownEpochs:
         """Begin with the epochs recorded on disk. ``coming`` is ignored unless it is newer."""
         self._me = me
         self.lineage = lineage
-        self.started = started  # This node takes part in it, as a member or a learner.
-        self.coming: Epoch | None = None  # Starts once this node has fetched all earlier entries.
+
+        # The epoch in which this node participates, as a member or a learner.
+        self.started = started
+
+        # The epoch that this node will start after it has fetched all earlier entries, or None.
+        self.coming: Epoch | None = None
+
         self.newest_released = 0  # The number of the newest epoch that is known to be released.
         for epoch in (started, coming):
             if epoch is not None:
@@ -68,6 +74,7 @@ class KnownEpochs:
 
     @property
     def newest_number(self) -> int:
+        """The number of the newest known epoch, or 0 if no epoch is known."""
         newest = self.newest
         return newest.number if newest is not None else 0
 
@@ -151,7 +158,8 @@ class LocalLog:
 
         self.core: Core | None = None
 
-        # Each core numbers its disk writes from 1. Adding this gives the driver's numbers.
+        # The offset from a core's write numbers to the driver's. Each core numbers its disk writes
+        # from 1.
         self._writes_before_core: Seq = 0
 
         self.learner_log: LearnerLog | None = None

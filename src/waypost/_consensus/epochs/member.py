@@ -152,7 +152,10 @@ class Member:
         # The state at the last call of ``_react_to_log_changes``
         self._last_epoch_number = 0
         self._had_core = False
-        self._is_retired = False  # A step has reported this node's removal, which only one may do.
+
+        # True once a step has reported this node's removal, which is reported only once.
+        self._is_retired = False
+
         self._live_peers = LivePeers(living_for=2 * settings.election)
 
         self._handover.boot(now, boot)

@@ -26,8 +26,9 @@ class InEpoch(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     lineage: int
     message: CoreMessage
 
-    # None if the recipient is already active in this epoch. Otherwise, the definition lets it join
-    # the epoch and handle the message without an extra round trip.
+    # The definition of the epoch, or None if the recipient is already active in this epoch. With
+    # this field, a recipient that has not seen the epoch yet can join it and handle the message
+    # without an extra round trip.
     epoch: Epoch | None = None
 
 
@@ -63,8 +64,8 @@ class Fetch(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     # rejoin with the same node id.
     has_voted: bool
 
-    # The epoch that the sender is waiting to start, if any. This notifies a recipient that is still
-    # in the previous epoch of the change.
+    # The epoch that the sender is waiting to start, if any. If the recipient is still in the
+    # previous epoch, this field notifies it of the epoch change.
     epoch: Epoch | None = None
 
 
@@ -86,7 +87,7 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=F
     """A learner's request for a read index. Several reads may share one request."""
 
     lineage: int
-    number: int  # The response repeats it.
+    number: int  # The number of this request, which the response repeats.
 
 
 class IndexAt(msgspec.Struct, frozen=True, array_like=True, tag=7, gc=False):

@@ -14,14 +14,15 @@ from waypost._consensus.core.contract import FOREVER, Core, Done, Index, Nid, Ns
 from waypost._consensus.epochs.peer_messages import IndexAt, ReadIndexRequest
 from waypost._consensus.epochs.step import Outbox
 
-# Limits the batches that are queued during an epoch change. The value equals the default limit for
-# uncommitted entries, so that the next epoch can accept all of them.
+# The maximum total size of the batches that are queued during an epoch change. The value equals the
+# default limit for uncommitted entries, so that the next epoch can accept all queued batches.
 HELD_BYTES_MAX = 16 << 20
 
-OPENING_ENTRY: RequestId = -1  # The empty entry that a leader appends at the start of an epoch.
+# The request id of the empty entry that a leader appends at the start of an epoch.
+OPENING_ENTRY: RequestId = -1
 
-# For reads that this node confirms on behalf of learners. The value is large enough to never
-# collide with the ids of local requests.
+# The first request id for reads that this node confirms on behalf of learners. The value is large
+# enough to never collide with the ids of local requests.
 _FIRST_LEARNER_READ_ID: RequestId = 1 << 62
 
 _REJECTED: Index = 0  # The read index that tells a learner that its request was rejected.

@@ -13,12 +13,16 @@ from waypost._consensus.epochs.catch_up import Learner
 from waypost._consensus.epochs.local_log import KnownEpochs
 from waypost.errors import Invalid, Unavailable
 
-# How far a node may lag and still be added as a member. Some lag is unavoidable under load. The
-# node fetches the remaining entries while the membership change is being committed.
+# The maximum number of entries by which a node may lag and still be added as a member. Some lag is
+# unavoidable under load. The node fetches the remaining entries while the membership change is
+# being committed.
 WINDOW_ENTRIES = 1024
 
 LOCAL_ENGINE = "local"
-MEMBERS_MAX = 9  # Voting members are limited because every write is replicated to each of them.
+
+# The maximum number of voting members in a cluster. The number is limited because every write is
+# replicated to every member.
+MEMBERS_MAX = 9
 
 
 class LivePeers:

@@ -37,7 +37,10 @@ class MemberStatus(msgspec.Struct, frozen=True, gc=False):
     ballot: Ballot
     leader: Nid
     epoch: Epoch  # The newest known epoch. Its number is 0 if no epoch is known.
-    started: bool  # False while this node is still fetching the entries before `epoch`.
+
+    # True if this node has started `epoch`. False while it is still fetching earlier entries.
+    started: bool
+
     released: bool
     last: Index
     durable: Index
@@ -48,7 +51,9 @@ class MemberStatus(msgspec.Struct, frozen=True, gc=False):
     # if the state is always up to date, and 0 if it has never been confirmed.
     fresh: Ns
 
-    matches: tuple[tuple[Nid, Index], ...]  # The last known index of each other member and learner.
+    # The last known log index of each other member and learner.
+    matches: tuple[tuple[Nid, Index], ...]
+
     peers: dict[Nid, Peer]  # The nodes to which this node opens connections.
 
 
@@ -59,26 +64,32 @@ class Step(msgspec.Struct, frozen=True, gc=False):
     # messages being reordered, duplicated or dropped.
     send: tuple[tuple[Nid, PeerMessage], ...] = ()
 
-    write: Write | None = None  # Disk writes are numbered consecutively, from 1 at each startup.
+    # The next disk write, if any. Writes are numbered consecutively, starting at 1 on startup.
+    write: Write | None = None
 
     # Newly committed entries. If there are any, the driver applies them in order and then calls
     # `applied`.
     entries: tuple[Entry, ...] = ()
 
-    done: tuple[Done, ...] = ()  # The results of proposals. The committed ones are in `entries`.
+    # The results of proposals. The entry of each committed proposal is in `entries`.
+    done: tuple[Done, ...] = ()
 
     # Reads that may be served once this step's entries have been applied.
     reads: tuple[tuple[RequestId, Index], ...] = ()
 
     reads_failed: tuple[RequestId, ...] = ()
 
-    # The transfers to start, as (recipient, snapshot index) pairs. The driver calls `snapshot_sent`
-    # when one ends.
+    # The snapshot transfers to start, as (recipient, snapshot index) pairs. The driver calls
+    # `snapshot_sent` when a transfer ends.
     send_snapshot: tuple[tuple[Nid, Index], ...] = ()
 
     restore: SnapshotMeta | None = None
-    status: MemberStatus | None = None  # None if unchanged, or if only the log indexes advanced.
-    retired: bool = False  # This node has been removed from the cluster and can shut down safely.
+
+    # The new status, or None if it is unchanged or only the log indexes have advanced.
+    status: MemberStatus | None = None
+
+    # True if this node has been removed from the cluster and can now shut down safely.
+    retired: bool = False
 
     @property
     def responds_first(self) -> bool:
@@ -95,7 +106,7 @@ class Outbox:
     """The output that a member has produced but its driver has not collected yet."""
 
     def __init__(self) -> None:
-        self.seq: Seq = 0  # The last write.
+        self.seq: Seq = 0  # The sequence number of the last write.
         self.durable_seq: Seq = 0
 
         # The output that ``take_remaining`` returns in one step, after all queued steps

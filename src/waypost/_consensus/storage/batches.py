@@ -93,7 +93,7 @@ class LogState(msgspec.Struct, gc=False):
     """The state of the log after a batch. A new segment file starts by repeating this state."""
 
     last: Index
-    last_checksum: int  # The header checksum of that entry, or `UNKNOWN_CHECKSUM`.
+    last_checksum: int  # The header checksum of the entry at `last`, or `UNKNOWN_CHECKSUM`.
     hard: HardState
     snapshot: SnapshotMeta
     epoch: Epoch | None

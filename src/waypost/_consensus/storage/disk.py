@@ -41,8 +41,9 @@ NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 _BUFFERS_MAX = 1024  # The buffer limit of one pwritev call (IOV_MAX on Linux and macOS).
 _ZEROS = bytes(1 << 20)
 
-# File descriptors reserved for storage, because client connections could use up all the others.
-# Only a few storage files are open at a time, so a small number is enough.
+# The number of file descriptors reserved for storage. Without a reserve, client connections could
+# use up all descriptors. A small number is enough, because only a few storage files are open at a
+# time.
 _RESERVE = 16
 
 
@@ -115,6 +116,7 @@ class RealDisk:
         self._keep_reserve()
 
     def _keep_reserve(self) -> None:
+        """Refill the reserve of descriptors as far as possible."""
         with contextlib.suppress(OSError):  # Ignore the error if the process is out of descriptors.
             while len(self._reserve) < _RESERVE:
                 self._reserve.append(os.dup(self._dir))
@@ -245,6 +247,7 @@ def _lock(root: str, file: File) -> File:
 
 
 def lock_holder(file: File) -> str:
+    """Return the process id in a lock file."""
     return read_at(file, 0, 32).decode("ascii", "replace").strip() or "unknown"
 
 

@@ -62,17 +62,25 @@ FILLER = memoryview(b"\xa5" * SECTOR)
 _FILLER_BYTES = bytes(FILLER)
 
 _BATCH_MAGIC = 0x48425057  # The ASCII bytes "WPBH" in little-endian order.
-_BATCH = struct.Struct("<IIQQIIQQII")  # A batch header. `batch_at` lists the fields in order.
-_BATCH_TAIL = struct.Struct("<QQIIQQII")  # The fields after its magic number and checksum.
-_TAIL_START = _BATCH.size - _BATCH_TAIL.size  # The checksum covers only the tail.
+
+# The layout of a batch header. `batch_at` lists the fields in order.
+_BATCH = struct.Struct("<IIQQIIQQII")
+
+# The fields of a batch header after its magic number and its checksum.
+_BATCH_TAIL = struct.Struct("<QQIIQQII")
+
+# The offset of `_BATCH_TAIL` within a batch header. The checksum covers only the tail.
+_TAIL_START = _BATCH.size - _BATCH_TAIL.size
+
 _FRAME_ALIGNMENT = 8  # Every frame starts at a multiple of this number of bytes.
 
 # The payload of a hard state frame: the accepted ballot and four unused bytes.
 _ACCEPTED = struct.Struct("<QQII")
 
-VERSION = 3  # Of the log format. Lower numbers belong to builds that were never released.
+# The version of the log format. Lower numbers belong to builds that were never released.
+VERSION = 3
 
-# One copy of the header. `encode_head` lists the fields in order.
+# The layout of one copy of the header. `encode_head` lists the fields in order.
 _HEAD = struct.Struct("<8sIQQQIQIQQIQQIQBQQQIBIQQQQ")
 
 _HEAD_MAGIC = b"WAYPOST\n"
@@ -81,12 +89,13 @@ _HEAD_MAGIC = b"WAYPOST\n"
 class BatchHeader(msgspec.Struct, frozen=True, gc=False):
     offset: int
     body_bytes: int
-    frames: int
+    frames: int  # The number of frames in the batch.
     durable_end: int  # The offset up to which the segment was synced when this batch was written.
     last: Index  # The last index of the log after this batch.
     frames_crc: int
 
-    # Counts the frames other than log entries in the segment, up to and with this batch.
+    # The number of notes (frames other than log entries) in the segment so far. The count includes
+    # this batch.
     notes: int
 
     @property
@@ -358,7 +367,7 @@ class SegmentHead(msgspec.Struct, frozen=True, gc=False):
 
     cluster: int
     node: int
-    number: int  # Increases with every new segment.
+    number: int  # The segment's sequence number, which increases with every new segment.
 
     # A random id that every batch header of this segment repeats. Recovery checks it, so that
     # leftover data from another file is not mistaken for a batch.

@@ -44,7 +44,8 @@ from waypost._consensus.storage.records import (
     Truncate,
 )
 
-UNKNOWN_CHECKSUM = 0  # For an entry that is unreadable or not in the log.
+# The value that stands for the checksum of an entry that is unreadable or not in the log.
+UNKNOWN_CHECKSUM = 0
 
 
 class Damage(msgspec.Struct, frozen=True):
@@ -68,15 +69,20 @@ class ReplayedLog:
         self.hard = HardState()
         self.snapshot = NO_SNAPSHOT
         self.epoch: Epoch | None = None  # The latest epoch that the node has started.
-        self.announced_epoch: Epoch | None = None  # The latest one recorded before it could start.
+
+        # The latest epoch that the node has recorded before it could start that epoch.
+        self.announced_epoch: Epoch | None = None
 
         # The damage
-        self.faulty: dict[Index, Damage] = {}  # The unreadable or untrustworthy entries.
 
-        # Damage that may have caused votes or acknowledged writes to be lost.
+        # The indexes of the entries that are unreadable or untrustworthy, with the cause.
+        self.faulty: dict[Index, Damage] = {}
+
+        # The damage that may have caused votes or acknowledged writes to be lost, or None.
         self.suspicion: Damage | None = None
 
-        self.warnings: list[Damage] = []  # For the operator, including anomalies that lost no data.
+        # The anomalies to show to the operator, including those that caused no data loss.
+        self.warnings: list[Damage] = []
 
         # The facts that the node needs in order to copy or continue the newest segment at startup
 
@@ -86,7 +92,7 @@ class ReplayedLog:
         # True if the newest segment discards all entries of the older segments.
         self.discards_older_segments = False
 
-        # The newest segment's last batch, or None if there is no readable one.
+        # The header of the newest segment's last batch, or None if there is no readable one.
         self.last_batch: BatchHeader | None = None
 
     @property
@@ -113,6 +119,7 @@ class ReplayedLog:
         self.first_changed = min(self.first_changed, index)
 
     def truncate(self, start: Index) -> None:
+        """Remove the entries from ``start`` onward."""
         if start > self.last:
             return
         if start < self.first:
@@ -133,6 +140,7 @@ class ReplayedLog:
         self._checksum_before_first = previous_checksum
 
     def restart_after(self, snap: SnapshotMeta) -> None:
+        """Discard all entries, so that the log continues directly after ``snap``."""
         self.restart_at(snap.index + 1, snap.chain)
 
     def accept_loss_from(self, start: Index) -> None:
@@ -157,8 +165,10 @@ class DoubtfulEntries(msgspec.Struct, frozen=True):
 class _DoubtfulNote(msgspec.Struct, eq=False):
     """The reasons why the latest note of one kind may not have been read."""
 
-    gap: Damage | None = None  # Unreadable bytes that may have contained such a note.
-    corrupt: Damage | None = None  # A note that was found but cannot be decoded.
+    # The location of unreadable bytes that may have contained such a note.
+    gap: Damage | None = None
+
+    corrupt: Damage | None = None  # The location of a note that was found but cannot be decoded.
 
     @property
     def damage(self) -> Damage | None:

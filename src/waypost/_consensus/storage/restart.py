@@ -33,17 +33,24 @@ from waypost._consensus.storage.segments import (
 from waypost.errors import CorruptData
 
 FLAG = "--accept-data-loss"
-_ANY_SEGMENT = "wal-*.log"  # Reported as the file of damage that lies in no particular segment.
+
+# The file name that is reported for damage that lies in no particular segment.
+_ANY_SEGMENT = "wal-*.log"
 
 
 class RecoveredDirectory(msgspec.Struct, frozen=True):
     boot: Boot
     log: ReplayedLog
-    segments: tuple[tuple[str, SegmentHead], ...]  # File names and headers, oldest first.
+
+    # The names and headers of the log's segment files, oldest first.
+    segments: tuple[tuple[str, SegmentHead], ...]
+
     stale: tuple[str, ...]  # Obsolete segment files, deleted once the next segment is created.
     highest_number: int  # The highest segment number used so far.
     warnings: tuple[str, ...]
-    newest_marker: str  # The empty file that names the newest segment, or "" if there is none.
+
+    # The name of the empty file that names the newest segment, or "" if there is none.
+    newest_marker: str
 
 
 def recover_directory(

@@ -152,7 +152,7 @@ class Predecessor(msgspec.Struct, frozen=True, gc=False):
     """A segment header's link to the segment before it, which recovery follows backward."""
 
     number: int
-    end: int  # The offset at which the data of that segment ends.
+    end: int  # The offset at which the data of the previous segment ends.
 
 
 NO_PREDECESSOR = Predecessor(number=0, end=0)
@@ -203,7 +203,8 @@ class Segments:
         self._head: SegmentHead  # This is set once there is an active segment.
         self._file: File = _NO_FILE
 
-        # Each batch header stores this count, so that recovery can tell whether a note was lost.
+        # The number of notes so far. Each batch header stores this count, so that recovery can tell
+        # whether a note was lost.
         self._notes = 0
 
         # The offsets in the module docstring's diagram
@@ -480,6 +481,7 @@ class Segments:
         return _Spare(name, file, size)
 
     def drop_sealed(self, count: int) -> None:
+        """Delete the ``count`` oldest completed segments."""
         self.delete(name for name, _ in self.sealed[:count])
         del self.sealed[:count]
 

@@ -32,16 +32,28 @@ from waypost._consensus.core.epoch import Epoch, decode_epoch, encode_epoch
 from waypost._consensus.storage.disk import NO_ROOM, Disk, discard
 from waypost.errors import CorruptData, Invalid, ReadOnly, StorageFailed
 
-RETAINED_SNAPSHOTS = 2  # The older one is a fallback in case the newer one is damaged.
-CHUNK_BYTES_MAX = 64 << 20  # Keeps a corrupt length field from causing a huge allocation.
+# The number of snapshots to keep on disk. The older snapshot serves as a fallback in case the newer
+# snapshot is damaged.
+RETAINED_SNAPSHOTS = 2
+
+# The maximum size of a snapshot chunk. The limit prevents a corrupt length field from causing a
+# huge memory allocation.
+CHUNK_BYTES_MAX = 64 << 20
+
 VERSION = 2
 
 _MAGIC = b"WPSNAP\r\n"
 _HEADER = struct.Struct("<8sIIQIIQQQIIII")
-_HEADER_CRC = slice(12, 16)  # The checksum follows the magic and the version.
+
+# The position of the checksum in the header, after the magic and the version.
+_HEADER_CRC = slice(12, 16)
+
 _CHUNK = struct.Struct("<II")
 _FOOTER = struct.Struct("<IIQQ32s")
-_SYNC_EVERY_BYTES = 8 << 20  # Small steps prevent one large sync from delaying log writes.
+
+# The number of bytes written between syncs of a snapshot file. Syncing in small steps prevents one
+# large sync from delaying log writes.
+_SYNC_EVERY_BYTES = 8 << 20
 
 
 class StoredSnapshot(msgspec.Struct, frozen=True):
@@ -254,7 +266,7 @@ class SnapshotInfo(msgspec.Struct, frozen=True):
     node: Nid  # The node that wrote the file, or 0 for a backup.
     snap: SnapshotMeta
     epoch: Epoch | None
-    sha256: str  # Covers the concatenated chunks.
+    sha256: str  # The SHA-256 digest of the concatenated chunks.
 
 
 def read_snapshot_info(disk: Disk, name: str) -> SnapshotInfo:
@@ -356,6 +368,7 @@ def _read_header(disk: Disk, file: File, name: str, cluster: int, node: Nid) -> 
 
 
 def _read_any_header(disk: Disk, file: File, name: str) -> _Head:
+    """Read and verify the header, regardless of which node wrote the file."""
     data = disk.read(file, 0, _HEADER.size)
     if len(data) < _HEADER.size or not data.startswith(_MAGIC):
         raise _damaged(name, 0, "this is not a snapshot")

@@ -36,7 +36,9 @@ from waypost._consensus.storage.restart import RecoveredDirectory, recover_direc
 from waypost._consensus.storage.segments import NO_PREDECESSOR, LogPosition, Predecessor, Segments
 from waypost.errors import ReadOnly
 
-SEGMENT_BYTES = 16 << 20  # Small, because each segment is read into memory at startup.
+# The size of a segment file. Each segment is read into memory at startup, so segments are kept
+# small.
+SEGMENT_BYTES = 16 << 20
 
 
 def random_id() -> int:
@@ -47,7 +49,10 @@ class Wal:
     def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
         """Use ``Wal.open`` to create an instance."""
         log = recovered.log
-        self.warnings = recovered.warnings  # The caller should write them to the server log.
+
+        # Warnings from recovery. The caller should write them to the server log.
+        self.warnings = recovered.warnings
+
         self._segments = segments
 
         # The recovered state while no segment is writable. The next write retries the copy.

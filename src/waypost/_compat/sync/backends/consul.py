@@ -42,7 +42,8 @@ _NOT_IN_KEY: Final = re.compile(r"[^A-Za-z0-9_-]|(?<=^consul)-")
 # How long Consul may hold a blocking query. A short wait quickly detects an unresponsive server.
 WAIT_S: Final = 20
 
-# Between blocking queries, to limit their rate if the catalog changes constantly.
+# The pause between blocking queries. The pause limits the request rate when Consul's catalog
+# changes constantly.
 PAUSE_S: Final = 0.25
 
 # Consul's limits for the metadata of a service instance.
@@ -233,7 +234,9 @@ class ConsulBackend(HttpBackend):
         super().__init__(location)
         self._scope = {"dc": location.options["dc"]} if "dc" in location.options else {}
         self._known: dict[str, _Known] = {}
-        self._responses: dict[str, _Response] = {}  # The latest one of each blocking query.
+
+        # The Consul index and response body that each blocking query last returned.
+        self._responses: dict[str, _Response] = {}
 
     async def watch(self) -> None:
         if token := self.location.token():

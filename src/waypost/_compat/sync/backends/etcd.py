@@ -55,7 +55,8 @@ _DYNAMO: Final = "dynamo"
 
 _decode_object = msgspec.json.Decoder(dict[str, Any]).decode
 
-KEYS_PER_PAGE: Final = 2_000  # Keeps the responses of the initial read small.
+# The number of keys per range request in the initial read. Paging keeps the responses small.
+KEYS_PER_PAGE: Final = 2_000
 
 
 class _Endpoint(msgspec.Struct, frozen=True, rename="pascal"):
@@ -260,6 +261,7 @@ class EtcdBackend(SingleWrites):
         return BackendEntry(key, self._decode(service, last_segment, value), spelling=service)
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        """Return the entry that the watch would report after a write, or None to omit the copy."""
         return self._entry_of(*self._encode(copy)) if copy.is_pickable else None
 
     async def put(self, copy: BackendEntry) -> None:

@@ -27,9 +27,12 @@ from waypost._compat.sync.http_backend import HttpBackend, paced
 from waypost.errors import Invalid
 from waypost.model import Record
 
-LEASE_S: Final = 7 * 24 * 3600  # Long, so that copies stay registered while the sync is down.
+# The lease duration of a synced instance. The lease is long, so that instances stay registered
+# while the sync process is down.
+LEASE_S: Final = 7 * 24 * 3600
 
-# Eureka's XML format uses metadata keys as element names, so these characters are replaced in keys.
+# Matches the characters that are not valid in an XML element name. Eureka's XML format uses
+# metadata keys as element names, so these characters are replaced in keys.
 _NOT_IN_XML_NAME: Final = re.compile(r"^(?=[0-9.-])|[^A-Za-z0-9_.-]")
 
 
@@ -38,7 +41,7 @@ class _Application(msgspec.Struct, frozen=True):
 
 
 class _Applications(msgspec.Struct, frozen=True):
-    # If there is only one, older servers return an object instead of a list.
+    # The applications. If there is only one, older servers return an object instead of a list.
     application: list[_Application] | _Application = []
 
 

@@ -48,7 +48,7 @@ from waypost.errors import Invalid, Rejected
 from waypost.model import NO_PORT, Health, Instance
 
 DNS_LABEL: Final = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
-_LABEL_CHARS_MAX: Final = 63  # Of a DNS label (RFC 1123).
+_LABEL_CHARS_MAX: Final = 63  # The maximum length of a DNS label (RFC 1123).
 
 # The words that Helm charts commonly use in the name of a port that is not meant for consumers.
 _AUXILIARY: Final = re.compile(

@@ -238,6 +238,7 @@ class NacosBackend(HttpBackend):
         return await self._api.dubbo_mapping()
 
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
+        """Return the entry that a poll would find after a write, or None to omit the copy."""
         # Do not write draining instances, because Nacos has no suitable state for them. Nacos hides
         # disabled instances from the sync, and may still return unhealthy instances to consumers.
         # Do not write unhealthy Dubbo instances either, because Dubbo clients ignore the health

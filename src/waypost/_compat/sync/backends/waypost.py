@@ -48,7 +48,8 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 # The rules that the node has sent along with a snapshot or changes. None removes a rule.
 SentRules = Mapping[ServiceName, RoutingRule | None]
 
-CONNECT_S: Final = 3.0  # Short, so that the sync quickly tries the next node.
+# The connection timeout. A short timeout lets the sync quickly try the next node.
+CONNECT_S: Final = 3.0
 
 # How often the sync sends a linearizable read to check that the node still has a quorum. These
 # reads are cheap, so a short interval is acceptable.
@@ -307,6 +308,7 @@ class WaypostBackend(Backend):
         return {key.removeprefix(prefix): text for key, text in texts.items()}
 
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:
+        """Write the steps in one batch. Return each step's reason for rejection, or "" if none."""
         if not steps:
             return []
 

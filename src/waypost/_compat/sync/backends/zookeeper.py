@@ -161,10 +161,12 @@ def to_dubbo(instance: Instance) -> list[str]:
 # Silence kazoo, which would otherwise log every connection attempt.
 logging.getLogger("kazoo").setLevel(logging.CRITICAL)
 
-CONNECT_S: Final = 5.0  # Shorter than kazoo's default of 15 s, so that outages are reported sooner.
+# The connection timeout. The value is shorter than kazoo's default of 15 s, so that outages are
+# reported sooner.
+CONNECT_S: Final = 5.0
 
-# For a znode's path and data together. It is well below 1 MB, above which ZooKeeper closes the
-# connection.
+# The maximum combined size of a znode's path and data. ZooKeeper closes the connection if a request
+# exceeds 1 MB, so this limit is well below that size.
 NODE_BYTES_MAX: Final = 100_000
 
 # The depth of `SERVICE/ID`, and of Dubbo's `INTERFACE/providers`, below the root.
@@ -191,7 +193,9 @@ class ZookeeperBackend(SingleWrites):
         self._on_event: Callable[[object], None]
         # The paths of the children of each znode that has been listed and has any.
         self._children: dict[str, set[str]]
-        self._entries: dict[str, BackendEntry]  # By the path of the instance's znode.
+
+        # The entry of each instance, by the path of its znode.
+        self._entries: dict[str, BackendEntry]
 
     async def follow(self) -> None:
         location = self.location
