@@ -53,11 +53,13 @@ _DOMINANT_SHARE: Final = 8
 # of a dict requires skipping all slots deleted before it, so evicting one at a time would be slow.
 _FORGOTTEN_SHARE: Final = 64
 
-BULK_MAX: Final = 1 << 20  # Limits all saved outcomes to about a million, to bound memory use.
+# The maximum total number of saved outcomes, about a million. It bounds the memory use.
+BULK_MAX: Final = 1 << 20
+
 _OVERHEAD_OUTCOMES: Final = 8  # What a saved write counts toward `BULK_MAX`, beyond its outcomes.
 
-# Limits the total size of the saved outcomes. `BULK_MAX` successful outcomes need less than this,
-# so only refusals can reach the limit.
+# The maximum total size of the saved outcomes, 32 MiB. `BULK_MAX` successful outcomes need less
+# than this, so only refusals can reach the limit.
 BULK_BYTES_MAX: Final = 32 << 20
 
 _OVERHEAD_BYTES: Final = 128  # What a saved write counts toward `BULK_BYTES_MAX`, beyond its size.
@@ -80,7 +82,8 @@ NEWEST_SEQ: Final = -FIELDS
 
 _FULL: Final = WRITES_PER_CLIENT * FIELDS
 
-# Limits the clients whose recent writes are tracked, to bound memory use and the size of snapshots.
+# The maximum number of clients whose recent writes are tracked. The limit bounds memory use and the
+# size of snapshots.
 CLIENTS_MAX: Final = 65_536
 
 # The minimum cluster time for which a window outlives its client's last write. The catalog calls
@@ -143,7 +146,7 @@ class BulkTable:
     """The saved refusals, and the saved outcomes of multi-command writes."""
 
     def __init__(self, count_max: int) -> None:
-        self.writes: dict[WriteId, PackedOutcomes] = {}  # In log order.
+        self.writes: dict[WriteId, PackedOutcomes] = {}  # The outcomes of each write, in log order.
         self._count_max = count_max
         self._count = 0  # The number of outcomes, with overhead. `_count_max` limits it.
         self._bytes = 0  # The size of the outcomes, with overhead. `BULK_BYTES_MAX` limits it.
@@ -183,7 +186,8 @@ def _identity_of_write(write: WriteId) -> str:
 class SavedWrite(NamedTuple):
     revision: Revision
 
-    # None for a refusal or a multi-command write, whose outcomes are in the `BulkTable`.
+    # The write's outcome. It is None for a refusal or a multi-command write, whose outcomes are in
+    # the `BulkTable`.
     outcome: int | None
 
 
@@ -234,8 +238,8 @@ class Origins:
     def __init__(self, *, clients_max: int = CLIENTS_MAX, bulk_max: int = BULK_MAX) -> None:
         assert clients_max > 0
 
-        # While a snapshot is reading this table, a client's list of recent writes must be copied
-        # before it is modified.
+        # True while a snapshot is reading this table. During that time, a client's list of recent
+        # writes must be copied before it is modified.
         self.is_read = False
 
         # The revision of the last call of `expire`. The next call forgets earlier writes.
@@ -244,7 +248,8 @@ class Origins:
         self._clients_max = clients_max
         self._windows: dict[str, Window] = {}
 
-        # Pruned independently of `_windows`, so outcomes may outlive their client's window.
+        # This table is pruned independently of `_windows`, so outcomes may outlive their client's
+        # window.
         self._bulk = BulkTable(bulk_max)
 
     def __len__(self) -> int:

@@ -47,7 +47,10 @@ class Census:
 
     def __init__(self, rule: RoutingRule | None) -> None:
         self._rule = rule or RoutingRule()
-        self._heard = Counter[str | None]()  # Heard instances, by the result of `_version_of`.
+
+        # The number of heard instances for each result of `_version_of`.
+        self._heard = Counter[str | None]()
+
         self._silent = Counter[str | None]()
         self._best_heard: _Rank | None = None  # The highest rank of a heard instance, if any.
         self.size = 0
@@ -100,7 +103,10 @@ class Case(msgspec.Struct, frozen=True):
     record: Record
     silence: Silence
     service: Census
-    silent_ms: int  # Since the instance was last heard, or the registry returned from an outage.
+
+    # The time since the instance was last heard, or since the registry returned from an outage.
+    silent_ms: int
+
     hold_ms: int = HOLD_MS
     has_lost_address: bool = False
     is_revoked: bool = False

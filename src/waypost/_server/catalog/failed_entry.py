@@ -17,7 +17,8 @@ from waypost._base.protocol.native.commands import (
 )
 from waypost.errors import CorruptData
 
-# The number of commands or writes in a message, which must fit on a log line with a traceback.
+# The maximum number of commands or writes in a message, which must fit on a log line with a
+# traceback.
 _LISTED_MAX: Final = 5
 
 

@@ -30,8 +30,13 @@ import msgspec
 from waypost._server.catalog.rows import Row, key_of, pack, unpack
 from waypost.model import Change, ChangeKind, InstanceId, Revision, ServiceName
 
-CHANGES_MAX: Final = 100_000  # A watcher that misses more changes gets a full snapshot instead.
-BYTES_MAX: Final = 48 << 20  # Uncompressed. Only large records reach it before `CHANGES_MAX`.
+# The number of changes to keep in the history. A watch client that misses more changes than this
+# receives a full snapshot instead.
+CHANGES_MAX: Final = 100_000
+
+# The maximum uncompressed size of the history. This limit is reached before `CHANGES_MAX` only if
+# the instance records are large.
+BYTES_MAX: Final = 48 << 20
 
 # The approximate number of compressed blocks in a full history. A block ends when it reaches its
 # share of `CHANGES_MAX` or of `BYTES_MAX`. Small blocks are quick to decompress.
@@ -68,9 +73,11 @@ class EntryChanges(msgspec.Struct, frozen=True, array_like=True):
 
     revision: Revision = 0
     at_ms: int = 0
-    wall_ms: int = 0  # Unix time on the leader's clock, or 0 if it was not recorded.
 
-    # In order. The row is the instance's encoded record after the change.
+    # The Unix time of the entry according to the leader's clock, or 0 if it was not recorded.
+    wall_ms: int = 0
+
+    # The changes in order. Each includes the instance's encoded record after the change.
     changes: list[tuple[ServiceName, ChangeKind, Author, Row]] = []
 
     def services(self) -> dict[ServiceName, None]:
@@ -91,7 +98,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True, gc=False):
     revision: Revision  # The revision of the last entry.
     at_ms: int  # The cluster time of the last entry.
     count: int
-    size: int  # In bytes, uncompressed.
+    size: int  # The uncompressed size in bytes.
 
     # The CRC-32 checksums of the service names in this block. A collision is harmless, because it
     # only causes the block to be decompressed unnecessarily.
@@ -121,8 +128,8 @@ class History:
     def __init__(self, *, changes_max: int = CHANGES_MAX) -> None:
         assert changes_max > 0
         self.floor: Revision = 0  # The revision of the newest change that was dropped.
-        self.floor_ms = 0  # The cluster time of that change.
-        self.revision: Revision = 0  # The latest change to any instance.
+        self.floor_ms = 0  # The cluster time of the newest change that was dropped.
+        self.revision: Revision = 0  # The revision of the most recent change to any instance.
         self.blocks: deque[Block] = deque()
         self.latest: list[EntryChanges] = []  # The entries that are not in a compressed block yet.
         self._changes_max = changes_max

@@ -75,25 +75,28 @@ from waypost.errors import Rejected
 from waypost.model import Instance
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
-# What every resource counts toward a quota in addition to its own size, for the memory overhead of
-# a table entry. It includes the port and incarnation of an instance, so a provider that restarts on
-# another port does not change its tenant's usage.
+# The number of bytes that every resource counts toward a quota, in addition to its own size. This
+# amount accounts for the memory overhead of a table entry. It includes the port and incarnation of
+# an instance, so a provider that restarts on another port does not change its tenant's usage.
 _ROW_BYTES: Final = 512
 
-# Deliberately higher than the real size. A tenant therefore reaches its quota long before it has
+# The number of bytes that a lock session counts toward its owner's quota. The amount is
+# deliberately higher than the real size. A tenant therefore reaches its quota long before it has
 # its share of the registry's lock sessions.
 _LOCK_SESSION_BYTES: Final = 8 << 10
 
-# Counted in addition to a declaration's own size. Every node monitors a declared service and
-# exports its metrics, which costs more than its row.
+# The bytes that a declaration counts toward a quota, in addition to its own size. Every node
+# monitors a declared service and exports its metrics, which costs more than its row.
 _DECLARATION_BYTES: Final = 8 << 10
 
-# What a worker or a job counts in addition, for the records of its runs. They are not charged one
-# by one. This amount covers all of them if their text is ASCII.
+# The further bytes that a worker or a job counts, for the records of its runs. The runs are not
+# charged one by one. This amount covers all of them if their text is ASCII.
 _RUNS_BYTES: Final = 64 << 10
 
 _MeasuredWrite = OnNode | OnService | OnCheck
-_CURRENT_OWNER: Final = ""  # Tells `_recount` to leave a resource with the owner that it has.
+
+# The `owner` for `_recount` that leaves a resource with the owner that it has.
+_CURRENT_OWNER: Final = ""
 
 
 def run_as_owner(

@@ -21,7 +21,9 @@ from waypost.model import Instance, InstanceId, Record, ServiceName
 Row = bytes
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack: Final = msgspec.msgpack.Decoder(Record).decode
-_UNCONFIRMED_MARK: Final = pack("restore")  # Occurs in the row of every unconfirmed instance.
+
+# The bytes that the row of every unconfirmed instance contains.
+_UNCONFIRMED_MARK: Final = pack("restore")
 
 
 class _InstanceHead(msgspec.Struct, array_like=True, gc=False):

@@ -26,16 +26,20 @@ from waypost._server.catalog.snapshots.writer import capture_frames
 from waypost._server.catalog.state import Catalog
 from waypost.errors import unsupported_format
 
-FORMAT: Final = 11  # Lower numbers belong to builds that were never released.
-CHUNK_BYTES: Final = 128 * 1024  # The target size, which takes at most 2 ms to encode.
+# The version of the snapshot format. Lower numbers belong to builds that were never released.
+FORMAT: Final = 11
+
+# The target size of a snapshot chunk. A chunk of this size takes at most two milliseconds to
+# encode.
+CHUNK_BYTES: Final = 128 * 1024
 
 # At this size, a chunk is split even in the middle of a frame. Snapshot files and peer messages
 # limit the size of a chunk, and a single row, such as the saved outcome of a transaction, can
 # exceed those limits.
 _CHUNK_BYTES_MAX: Final = 4 << 20
 
-# A frame holds at most one large row, and no row reaches half of this size. A larger frame
-# therefore indicates corruption.
+# The maximum size of a frame. A frame holds at most one large row, and no row reaches half of this
+# size. A larger frame therefore indicates corruption.
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024
 
 _HEADER_BYTES: Final = 8

@@ -66,7 +66,7 @@ class StoredApplication(msgspec.Struct, frozen=True, array_like=True):
 class Applied(msgspec.Struct):
     """The outcomes and effects of one log entry, collected while the entry is applied."""
 
-    outcomes: list[list[Outcome]] = []  # For each write in the batch, in order.
+    outcomes: list[list[Outcome]] = []  # The outcomes of each write in the batch, in order.
 
     # The instance changes, which are sent to watchers and added to the history.
     entry: EntryChanges = msgspec.field(default_factory=EntryChanges)
@@ -104,7 +104,9 @@ class Applied(msgspec.Struct):
     configured: list[tuple[Author, str, EntryChange, Entry | None]] = []
 
     ran: list[ServiceName] = []  # The workers and jobs whose runs or declarations changed.
-    has_new_access: bool = False  # The identities, the security mode or the trusted nodes changed.
+
+    # Whether the identities, the security mode or the trusted nodes changed.
+    has_new_access: bool = False
 
     def touch(self) -> Touched:
         if self.touched is None:
@@ -141,8 +143,10 @@ class Catalog:
         # identify instance incarnations and session attachments.
         self.serial = 0
 
-        self.restored_as = ""  # The cluster id that the last restore assigned, or "" without one.
-        self.restored_ms = 0  # The cluster time of that restore.
+        # The cluster id that the last restore assigned, or empty if there was no restore.
+        self.restored_as = ""
+
+        self.restored_ms = 0  # The cluster time of the last restore.
 
         # Instances and their health
         self.services = ServiceTable()
@@ -158,7 +162,9 @@ class Catalog:
         self.routing_rules: dict[ServiceName, RoutingRule] = {}
         self.rule_history = RuleHistory()
         self.declarations = DeclarationTable()
-        self.applications: dict[str, StoredApplication] = {}  # The deployed ones, by their sources.
+
+        # The records of the deployed applications, by their sources.
+        self.applications: dict[str, StoredApplication] = {}
 
         # The services that enforce mutual TLS, each with the revision of that change.
         self.enforced: dict[ServiceName, Revision] = {}
@@ -174,9 +180,14 @@ class Catalog:
         self.owners = OwnerTable()
 
         # Recent writes and changes
-        self.origins = Origins()  # Each client's recent writes, so that a retry applies only once.
+
+        # The recent writes of each client, so that a retried write is applied only once.
+        self.origins = Origins()
+
         self.history = History() if history is None else history
-        self.applied = Applied()  # The effects of the entry being applied, or else of the last one.
+
+        # The effects of the entry being applied, or of the last entry if none is in progress.
+        self.applied = Applied()
 
     def next_serial(self) -> int:
         """Allocate a unique number for a new instance incarnation or session attachment."""

@@ -42,7 +42,7 @@ from waypost._server.catalog.tables.keys import Pair
 from waypost.model import InstanceId, InstanceKey, Record, ServiceName
 from waypost.model._limits import OPERATIONS_MAX
 
-# Reported for a node that is in use but was never explicitly registered.
+# The revision to report for a node that is in use but was never registered explicitly.
 IMPLIED_REVISION: Final = 1
 
 CatalogOperation = OnNode | OnService | OnCheck

@@ -54,15 +54,17 @@ from waypost._server.transport.port import NativePort
 from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_cause
 from waypost.model._limits import REQUEST_BYTES_MAX
 
-# Excludes the name lookup. A request takes three round trips with TLS, and the peer may be busy
-# starting up.
+# The timeout for one bootstrap request, excluding the name lookup. The request takes three round
+# trips with TLS, and the peer may be busy starting up.
 REQUEST_TIMEOUT_S: Final = 3.0
 
-INVITE_TIMEOUT_S: Final = 20.0  # Redeeming an invite waits for a commit that slow disks may delay.
+# The timeout for redeeming an invite, which waits for a commit that slow disks may delay.
+INVITE_TIMEOUT_S: Final = 20.0
 
 log = logging.getLogger("waypost.cluster")
 
-RETRY_S: Final = 0.2  # Between requests to a peer. A longer wait would slow the first start.
+# The interval between bootstrap requests to a peer. A longer interval would slow the first start.
+RETRY_S: Final = 0.2
 
 # How often a node logs that it is still waiting for its peers. A normal bootstrap finishes sooner,
 # so it produces no warning.
@@ -93,12 +95,17 @@ class BootstrapResult(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str
     epoch: Epoch
     released: bool
-    addresses: dict[int, str] = {}  # By node id, as the responding peer reported them.
-    bootstraps_secured: bool  # The cluster must enable authentication before this node serves.
+
+    # The node addresses that the responding peer reported, by node id.
+    addresses: dict[int, str] = {}
+
+    # True if the cluster must enable authentication before this node serves clients.
+    bootstraps_secured: bool
+
     initial_version: int = 0  # The first cluster version if this node created the cluster, else 0.
 
 
-# Writes the result to disk, and returns once it is durable.
+# A callback that writes a `BootstrapResult` to disk and returns once the write is durable.
 Commit = Callable[[BootstrapResult], None]
 
 
@@ -131,13 +138,19 @@ class _Candidate(NamedTuple):
 
 
 class _ClusterSearch:
+    """The state of a new node while it polls its peers to find or bootstrap a cluster.
+
+    The search ends in one of two ways: a peer reports a cluster (``_join``), or all peers report
+    none and this node creates it (``bootstrap_if_complete``). Both set the future ``outcome``.
+    """
+
     def __init__(self, node: NewNode, commit: Commit, keys: NodeKeys) -> None:
         self.node = node
         self.keys = keys
         self.outcome: asyncio.Future[BootstrapResult] = asyncio.get_running_loop().create_future()
         self._commit = commit
 
-        # The peers that have reported having no cluster, by name.
+        # The node id and key of each peer that has reported having no cluster, by name.
         self._without_cluster: dict[str, _Candidate] = {}
 
         self._problems: dict[str, str] = {}  # Each address's latest error, for `waiting_message`.
@@ -384,7 +397,9 @@ async def redeem_invite(address: Address, fingerprint: str, invited: Invited) ->
 
 class _SingleRequestConnection(asyncio.Protocol):
     def __init__(self) -> None:
-        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()  # b"" once the connection has closed.
+        # The received data. An empty chunk means that the connection has closed.
+        self._chunks: asyncio.Queue[bytes] = asyncio.Queue()
+
         self._transport: asyncio.Transport | None = None
 
     async def send_request[T](self, request_frame: bytes, decode: Callable[[bytes], T]) -> T:
@@ -425,6 +440,11 @@ class StartupConnection(asyncio.Protocol):
     """
 
     def __init__(self, respond: Callable[[asyncio.BaseTransport, int, bytes], bytes]) -> None:
+        """Create the handler.
+
+        ``respond`` receives the transport and a request's frame kind and body. It returns the body
+        of the response, or raises a ``WaypostError``, which is sent to the other side.
+        """
         self._respond = respond
         self._reader = FrameReader(HANDSHAKE_BYTES_MAX)
         self._transport: asyncio.Transport

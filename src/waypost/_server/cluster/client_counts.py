@@ -45,12 +45,12 @@ DEVIATION_MAX: Final = 0.1
 # not worth forcing clients to reconnect.
 DEVIATION_MIN: Final = 4
 
-# A node redirects its excess clients over about this many seconds, to avoid a burst of
-# reconnections.
+# The approximate number of seconds that a node takes to redirect its excess clients. Redirecting
+# clients gradually avoids a burst of reconnections.
 STEPS: Final = 12
 
-# For all nodes together. A new node may receive all of these clients, and needs up to half of a
-# core for their handshakes.
+# The number of clients that all nodes together redirect per second. A new node may receive all of
+# them, and needs up to half of a core for their handshakes.
 MOVES_PER_S_MAX: Final = 200
 
 # The longest round trip to a learner that is offered to clients. The zones of a region are a few
@@ -77,7 +77,9 @@ class ClientRebalance:
 
         self._peers: frozenset[str] = frozenset()
         self._quiet_since_ns = 0  # When `_peers`, the addresses with a recent report, last changed.
-        self._pace = 0  # The clients to move per second, or 0 if no rebalance is under way.
+
+        # The number of clients to move per second, or 0 if no rebalance is under way.
+        self._pace = 0
 
     def reported(self, address: str, clients: int, now_ns: int) -> None:
         self._reports[address] = clients, now_ns
@@ -212,12 +214,14 @@ class ClientCounts:
             self._peers.send(hello.nid, CLIENTS, body)
 
     def _update_learner(self, hello: PeerHello, clients: int | None) -> None:
+        """Record a learner with a client count as ready. Forget a stopped node or a member."""
         if clients is None or hello.nid in self._engine.members:
             self._learners.stopped(hello.name)
         else:
             self._learners.ready(hello, self._clock())
 
     def take(self, hello: PeerHello, clients: int | None) -> None:
+        """Handle a peer's client count, which is None if the peer has stopped."""
         self._update_learner(hello, clients)
         if clients is not None:
             self._node.liveness.on_peer_serving(self._clock())

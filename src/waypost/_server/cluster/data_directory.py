@@ -35,7 +35,10 @@ from waypost._server.registry.audit.trail import FOLDER as AUDIT
 from waypost.errors import CorruptData, Invalid, StorageFailed, unsupported_format
 
 IDENTITY: Final = "identity.json"
-FORMAT: Final = 3  # Lower numbers belong to builds that were never released.
+
+# The format of the directory. Lower numbers belong to builds that were never released.
+FORMAT: Final = 3
+
 _CHECKSUM: Final = re.compile(rb',"checksum":(\d{1,10})}\Z')
 
 _SEGMENTS: Final = "wal-*.log"
@@ -61,30 +64,43 @@ _BAD_LINK_ERRORS: Final = errno.ELOOP, errno.ENOTDIR, errno.EACCES, errno.ENAMET
 # The number of files searched for another registry, so that a large tree cannot delay a start.
 _SEARCHED_MAX: Final = 10_000
 
-CHECK_EVERY_S: Final = 1.0  # Each check wakes a thread, which is costly for an idle node.
+# The interval between checks. Each one wakes a thread, which is costly for an idle node.
+CHECK_EVERY_S: Final = 1.0
+
 _MISSING: Final = (errno.ENOENT, errno.ENOTDIR, errno.ESTALE)
 
 
 class DirectoryIdentity(msgspec.Struct, frozen=True, kw_only=True):
     format: int = FORMAT
-    cluster: str  # The id as 16 hexadecimal digits, or empty until the node has found its cluster.
+
+    # The cluster id as 16 hexadecimal digits, or empty until the node has found its cluster.
+    cluster: str
+
     node: str
-    nid: int  # Random for each new directory, so a node whose directory was wiped is a new node.
+
+    # The node id, which is generated randomly for each new data directory. A node whose data
+    # directory was wiped is therefore treated as a new node.
+    nid: int
+
     epoch: Epoch | None = None  # The epoch in which this node joined or bootstrapped.
 
-    # Each node's address by its id, when this node joined. They are stored separately from `epoch`,
-    # because the epoch of a single-node cluster contains no address.
+    # The address of each node by node id, at the time when this node joined the cluster. The
+    # addresses are stored separately from `epoch`, because the epoch of a single-node cluster
+    # contains no address.
     addresses: dict[int, str] = {}
 
-    has_peers: bool = False  # If so, a damaged log can be repaired from the peers' logs.
+    # Whether the node has peers. If so, a damaged log can be repaired from the peers' logs.
+    has_peers: bool = False
 
     # True if the node must not serve clients until the new registry has enabled authentication. It
     # is set if this node created a secured registry, or joined it before that first step.
     bootstraps_secured: bool = False
 
     initial_version: int = 0  # The first cluster version if this node created the cluster, else 0.
-    is_restored: bool = False  # The directory was created from a backup.
-    fingerprint: str = ""  # That of the cluster secret at the last start, or empty without one.
+    is_restored: bool = False  # True if the directory was created from a backup.
+
+    # The fingerprint of the cluster secret at the last start, or empty if there was no secret.
+    fingerprint: str = ""
 
     # The host of another cluster that expects its own member at this address, or else empty. If it
     # is set, the node refuses to start, because it would be a second registry.
@@ -296,9 +312,9 @@ class WatchedDisk(RealDisk):
         # checking thread needs no lock.
         self._segments = {name for name in self.names() if fnmatch(name, _SEGMENTS)}
 
-        # The name and inode number of the segment that is being written, or "" until one is
-        # created. Only this one is also compared by inode, because some file systems keep an inode
-        # number only while the file is open.
+        # The name and inode number of the segment that is being written. The name is "" until one
+        # is created. Only this segment is also compared by inode, because some file systems keep an
+        # inode number only while the file is open.
         self._active: tuple[str, int] = "", 0
 
     def rename(self, old: str, new: str) -> None:

@@ -49,7 +49,7 @@ class Survivor(msgspec.Struct, frozen=True):
     path: Path
     findings: Inspection
     name: str
-    is_taken: bool  # The node will be a member of the recovered cluster.
+    is_taken: bool  # True if the node will be a member of the recovered cluster.
     why: str  # Why the node is excluded and how it can rejoin, or empty if it is included.
     dropped: int  # The number of entries in the node's log that the recovery discards.
 
@@ -60,7 +60,7 @@ class Recovery(msgspec.Struct, frozen=True):
     survivors: list[Survivor]
     epoch: Epoch
     retained: Inspection  # The directory whose log is retained.
-    last: Index  # The last retained entry.
+    last: Index  # The index of the last retained entry.
     known_committed: Index
 
     # False if the survivors form a majority and only need to be restarted. Always True for the etcd

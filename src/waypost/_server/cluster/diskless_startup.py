@@ -28,13 +28,16 @@ from waypost.errors import Invalid
 
 
 class _Registry(NamedTuple):
-    peer_cluster_id: str  # The id that the nodes use among themselves. It names their keys in etcd.
-    epoch: Epoch  # The newest one.
+    # The cluster id that the nodes use among themselves, and that names their keys in etcd.
+    peer_cluster_id: str
+
+    epoch: Epoch  # The newest epoch.
 
     # The id that the registry got when a restore of etcd was accepted, if that has happened.
     restored_id: str | None
 
-    initial_version: int  # A new registry's cluster version. Lower if an older build created it.
+    # The cluster version of a new registry. It is lower if an older build has created it.
+    initial_version: int
 
     @property
     def client_cluster_id(self) -> str:

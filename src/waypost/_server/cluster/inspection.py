@@ -47,7 +47,7 @@ class EpochReport(msgspec.Struct, frozen=True, kw_only=True):
     lineage: str
     number: int
     engine: str
-    members: dict[str, str]  # Addresses by name.
+    members: dict[str, str]  # The address of each member, by name.
     first: Index
 
 
@@ -58,7 +58,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
     index: Index
     epoch: EpochReport | None
     sha256: str
-    damage: str  # A description, or empty if the file is intact.
+    damage: str  # A description of the damage, or empty if the file is intact.
 
 
 class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
@@ -75,12 +75,15 @@ class DirectoryContents(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: list[SnapshotFile]
     segments: int
     log_bytes: int
-    first: Index  # The first log entry after the snapshot.
+    first: Index  # The index of the first log entry after the snapshot.
     last: Index
     last_ballot: str
     commit: Index  # The highest index that is known to be committed.
     unreadable: list[Index]
-    is_suspect: bool  # The log is damaged, and may lack acknowledged writes or election votes.
+
+    # True if the log is damaged and may be missing acknowledged writes or election votes.
+    is_suspect: bool
+
     damage: list[str]
     contents: Contents | None  # The state as of the last entry that is known to be committed.
 

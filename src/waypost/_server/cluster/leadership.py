@@ -32,8 +32,11 @@ TRANSFER_AGAIN_S: Final = 0.05
 # interval costs little CPU time overall.
 POLL_S: Final = 0.005
 
-NO_NODE: Final = 0  # The id that the engine reports if no leader is known.
-_UNKNOWN_INDEX: Final = -1  # For a peer without a known log index. It ranks below an empty log.
+# The id that no node has. The engine reports it as the leader if no leader is known.
+NO_NODE: Final = 0
+
+# The log index that is assumed for a peer without a known one. It ranks below an empty log.
+_UNKNOWN_INDEX: Final = -1
 
 
 async def poll_until(

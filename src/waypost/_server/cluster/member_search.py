@@ -35,7 +35,7 @@ POLL_EVERY_S: Final = 1.0
 
 
 class _Move(NamedTuple):
-    logged: str  # The address that the log had for the member at that time.
+    logged: str  # The address that the log had for the member when the search found it.
     actual: str
 
 

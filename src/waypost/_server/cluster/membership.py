@@ -40,7 +40,8 @@ from waypost.errors import Invalid, Rejected, TimedOut, Unavailable, WaypostErro
 
 log = logging.getLogger("waypost.cluster")
 
-CHANGE_S: Final = 10.0  # The timeout for committing a change. Enough for several elections.
+# The timeout for committing a membership change. It is long enough for several elections.
+CHANGE_S: Final = 10.0
 
 # How long a change waits for the previous change to take effect and for members to catch up. The
 # value allows two syncs of 2 s, and must be below `CHANGE_S`.
@@ -49,7 +50,7 @@ RELEASE_S: Final = 5.0
 # How often a refused change is proposed again. The delay is short compared with a slow sync.
 CHANGE_AGAIN_S: Final = 0.05
 
-CLUSTER_ENGINE: Final = "raft"  # Replaces "local" when a second node joins.
+CLUSTER_ENGINE: Final = "raft"  # The engine that replaces `local` when a second node joins.
 
 # The timeout for a peer to verify that it can use etcd. It is long because the peer has to import
 # gRPC, connect to etcd and send several requests.
@@ -60,7 +61,8 @@ _decode_settings = msgspec.msgpack.Decoder(dict[str, str]).decode
 # The key in an epoch's settings that has the id of the etcd cluster.
 _ETCD_CLUSTER_ID: Final = ETCD
 
-JOIN_AGAIN_S: Final = 0.5  # Keeps a joining node from flooding the leader with requests.
+# The interval between join requests. The delay keeps a joining node from flooding the leader.
+JOIN_AGAIN_S: Final = 0.5
 
 # How often the leader looks for members that have moved. Until then, clients get old addresses.
 ADDRESSES_EVERY_S: Final = 0.5

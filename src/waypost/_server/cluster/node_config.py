@@ -15,29 +15,45 @@ DEFAULT_NAME: Final = "local"
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     name: str = DEFAULT_NAME
-    data_dir: str = ""  # For the log and snapshots. If empty, all data is kept in memory.
+
+    # The directory for the log and snapshots. If empty, all data is kept in memory.
+    data_dir: str = ""
 
     # True if `data_dir` is in the user's state folder, because no option has named one. Such a node
     # is often stopped for days, and is never the replacement of a lost member.
     is_default_dir: bool = False
 
-    accept_data_loss: bool = False  # Start from a damaged log by discarding its unreadable entries.
-    secret_file: str = ""  # Has the cluster secret, which the node copies into its data directory.
+    # Whether to start from a damaged log by discarding its unreadable entries.
+    accept_data_loss: bool = False
+
+    # The path of a file that contains the cluster secret. The node copies the secret into its data
+    # directory.
+    secret_file: str = ""
 
     # Whether to serve clients only if the registry requires authentication. If the node creates a
     # new registry, the first log entry enables authentication.
     must_be_secured: bool = False
 
-    address: str = ""  # Where peers connect to this node, or empty for a node without peers.
-    initial_cluster: dict[str, str] = {}  # Each node's address by name (`--cluster`).
+    # The address that peers use to connect to this node, or empty for a node without peers.
+    address: str = ""
+
+    # The address of each node in the initial cluster, by name (`--cluster`).
+    initial_cluster: dict[str, str] = {}
+
     seeds: tuple[str, ...] = ()  # The addresses of existing nodes to join (`--join`).
-    invite: ConnectionString | None = None  # The node exchanges it for the secret when it joins.
-    follows_only: bool = False  # Remain a non-voting learner until `waypost cluster promote`.
-    engine: str = "raft"  # Used when bootstrapping a new cluster.
+
+    # An invite, which the node exchanges for the cluster secret when it joins a cluster.
+    invite: ConnectionString | None = None
+
+    # Whether to remain a non-voting learner until `waypost cluster promote` is run.
+    follows_only: bool = False
+
+    engine: str = "raft"  # The engine to use when bootstrapping a new cluster.
     settings: Settings = LAN
 
-    # If endpoints are set, the node stores all data in etcd. For a node with a data directory, they
-    # are empty. If the cluster later switches to etcd, the leader sends the endpoints to the node.
+    # The etcd connection settings. If endpoints are set, the node stores all data in etcd. For a
+    # node with a data directory, the endpoints are empty. If the cluster later switches to etcd,
+    # the leader sends the endpoints to the node.
     etcd: EtcdSettings = EtcdSettings(endpoints=())
 
     @property

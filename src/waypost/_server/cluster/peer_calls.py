@@ -25,21 +25,31 @@ from waypost.errors import ERRORS_BY_CODE, Invalid, Overloaded, Unavailable, Way
 
 log = logging.getLogger("waypost.cluster")
 
-# The methods that a peer can call
-RENEW: Final = "renew"  # Renews a session on its coordinator. The body is the session id.
-SEEN: Final = "seen"  # Waits until a service's watchers on a node have acknowledged a revision.
-CLUSTER: Final = "cluster"  # Forwards a client's `ClusterRequest` to the leader.
-PREFLIGHT: Final = "preflight"  # Tests whether a node can use etcd. The body has the settings.
-JOIN: Final = "join"  # Adds the calling node to the cluster (`waypost serve --join`).
-STAGE: Final = "stage a secret"  # Sends a new cluster secret to a node, or checks that it has it.
+# The RPC that renews a session on its coordinator. The request body is the session id.
+RENEW: Final = "renew"
+
+# The RPC that waits until a service's watchers on a node have acknowledged a revision.
+SEEN: Final = "seen"
+
+CLUSTER: Final = "cluster"  # The RPC that forwards a client's `ClusterRequest` to the leader.
+
+# The RPC that tests whether a node can use etcd. The request body contains the etcd settings.
+PREFLIGHT: Final = "preflight"
+
+JOIN: Final = "join"  # The RPC that adds the calling node to the cluster (`waypost serve --join`).
+
+# The RPC that sends a new cluster secret to a node, or checks if the node has that secret.
+STAGE: Final = "stage a secret"
 
 # The default timeout of a call. It outlasts an election, which the peer may have to wait for.
 RESPONSE_TIMEOUT_S: Final = 3.0
 
-# The attempts to send a response are 50 ms apart, so together they span the default timeout of 3 s.
+# The maximum number of attempts to send a response. The attempts are 50 ms apart, so together they
+# span the default call timeout of 3 s.
 SEND_ATTEMPTS: Final = 60
 
-# Limits concurrent incoming calls. Each runs in its own task, so this bounds their memory.
+# The maximum number of incoming calls that are handled concurrently. Each call runs in a separate
+# task, so the limit bounds the memory that peer calls can consume.
 CALLS_MAX: Final = 1_024
 
 _ONE_WAY: Final = 0  # The request id of a call whose sender does not wait for a response.
@@ -47,7 +57,7 @@ _ONE_WAY: Final = 0  # The request id of a call whose sender does not wait for a
 # Sends a frame, given the peer's id, the kind and the body. Returns False if it was not sent.
 Send = Callable[[int, int, bytes], bool]
 
-# Receives the calling node's id and the request body.
+# A method handler, which receives the calling node's id and the request body.
 CallHandler = Callable[[int, bytes], Awaitable[bytes]]
 
 

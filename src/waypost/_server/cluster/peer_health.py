@@ -25,10 +25,12 @@ from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import Peers
 
-NO_ECHO: Final = 0  # For a peer from which no report has arrived yet.
+NO_ECHO: Final = 0  # The echo for a peer from which no report has arrived yet.
 
 HEALTH: Final = "share health"
-REPORT_EVERY_S: Final = 0.5  # Several reports can be late before `AWAY_NS` has passed.
+
+# The interval between reports. Several reports can be late before `AWAY_NS` has passed.
+REPORT_EVERY_S: Final = 0.5
 
 # How long a member may lack a committed entry before it is reported as behind. The value is well
 # above the replication delay of a slow disk or link.
@@ -45,7 +47,8 @@ class RoundTrips:
     """
 
     def __init__(self) -> None:
-        self.shortest_ns: dict[int, int] = {}  # For each peer. Longer round trips include queueing.
+        # The shortest round trip to each peer. The longer ones include queueing.
+        self.shortest_ns: dict[int, int] = {}
 
         # For each peer, the time in its latest report minus the arrival time.
         self._offsets_ns: dict[int, int] = {}
@@ -79,9 +82,10 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True, gc=False):
     cluster_ms: int  # The sender's cluster time, or 0 if it has only an estimate.
     wall_ms: int  # The sender's Unix time.
     sent_ns: int  # The sender's monotonic time.
-    echo_ns: int  # The recipient computes the round trip from this (see `RoundTrips`).
+    echo_ns: int  # The value from which the recipient computes the round trip (see `RoundTrips`).
 
-    # From a member, the name and address of each learner that is connected to it.
+    # The name and address of each learner that is connected to the sender, if the sender is a
+    # member.
     learners: dict[int, tuple[str, str]]
 
 
@@ -95,7 +99,7 @@ class _MemberReport(NamedTuple):
 
 class _LearnerPosition(NamedTuple):
     arrived_ns: int
-    last_index: int  # The learner has the log up to here.
+    last_index: int  # The index up to which the learner has the log.
 
 
 class _Target(NamedTuple):

@@ -53,8 +53,10 @@ class Restored(msgspec.Struct, frozen=True, kw_only=True):
     # backup was taken.
     identities: list[str] = []
 
-    has_new_secret: bool = False  # The restore generated a secret, which changes the fingerprint.
-    fingerprint: str = ""  # That of the restored registry, or "" if it has no secret.
+    # Whether the restore generated a cluster secret, which changes the registry's fingerprint.
+    has_new_secret: bool = False
+
+    fingerprint: str = ""  # The fingerprint of the restored registry, or "" if it has no secret.
 
     # The fingerprint in the backup. A cluster that still has its first secret stores none.
     saved_fingerprint: str = ""

@@ -28,7 +28,10 @@ from waypost.errors import CorruptData, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
-RETRY_S: Final = 60.0  # After a failed backup. Recovers quickly, without flooding the log.
+# The delay before retrying a failed backup. One minute is short enough to recover quickly and long
+# enough not to flood the log with errors.
+RETRY_S: Final = 60.0
+
 _STAMP: Final = "%Y%m%dT%H%M%SZ"
 
 

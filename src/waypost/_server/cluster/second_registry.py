@@ -33,7 +33,8 @@ from waypost._server.transport.peer_link import CONNECT_S
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid, Unavailable
 
-CLAIM_EVERY_S: Final = 0.5  # Short, because a new registry waits for one interval.
+# The interval between claims. It is short, because a new registry waits for one interval.
+CLAIM_EVERY_S: Final = 0.5
 
 # How long a new registry waits for a claim before it serves clients. The wait covers a connection
 # attempt that began while the machine was down, and the next attempt.

@@ -50,7 +50,9 @@ from waypost.errors import Invalid, Rejected, Unavailable, WaypostError, none_of
 
 _decode_texts = msgspec.msgpack.Decoder(list[str]).decode
 
-_UPDATE_EVERY_S: Final = 0.25  # Short, so that a removed node loses access quickly.
+# How often `keep_up_to_date` looks for changes. The interval is short so that a removed node loses
+# access quickly.
+_UPDATE_EVERY_S: Final = 0.25
 
 
 class ClusterSecurity:
@@ -61,7 +63,7 @@ class ClusterSecurity:
         self._peers = peers
         self._calls = calls
 
-        # The principal of a change of the secret whose request has none.
+        # The principal that changes the secret if the request for the change has no principal.
         self._itself = OperatorPrincipal(node.writes, protocol="cluster")
 
         self.trusted_nodes = TrustedNodes(node, engine, peers)
@@ -248,6 +250,7 @@ class ClusterSecurity:
         return bool(await self._call_stage(nid, name, [secret.fingerprint, no_text]))
 
     async def _call_stage(self, nid: int, name: str, request: list[str]) -> bytes:
+        """Call ``_handle_stage`` on a peer, and raise ``Rejected`` if the peer is unavailable."""
         try:
             return await self._calls.call(nid, STAGE, encode(request))
         except Unavailable as error:

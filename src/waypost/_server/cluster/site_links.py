@@ -43,8 +43,8 @@ Step = Callable[[], Awaitable[None]]
 
 log = logging.getLogger("waypost.cluster.sites")
 
-# Each poll of the remote node's status confirms that the replica is up to date, so the replica is
-# typically at most one interval behind the remote site.
+# How often the remote node's status is polled. Each poll confirms that the replica is up to date,
+# so the replica is typically at most one interval behind the remote site.
 POLL_INTERVAL_S: Final = 0.25
 
 # The remote site is considered down after this many poll intervals without data, which tolerates a
@@ -52,22 +52,24 @@ POLL_INTERVAL_S: Final = 0.25
 # event loop is not mistaken for an outage.
 SILENT_TICKS: Final = 6
 
-# When the remote site drains an instance, it requests a confirmation of the change. This delay
-# gives local consumers time to receive the change first.
+# The delay before this node confirms a change to the remote site. When the remote site drains an
+# instance, it requests this confirmation. The delay gives local consumers time to receive the
+# change first.
 CONFIRM_AFTER_S: Final = 0.1
 
 # The timeout for a linearizable read at the remote site. It allows for several round trips over a
 # wide-area network.
 CATCH_UP_S: Final = 3.0
 
-# If this many events from the remote site are waiting to be applied, the link reconnects and
-# fetches a new snapshot, which bounds memory use.
+# The maximum number of events from the remote site that may be waiting to be applied. If the queue
+# reaches this size, the link reconnects and fetches a new snapshot, which bounds memory use.
 QUEUED_MAX: Final = 20_000
 
 _NO_WATCH: Final = 0  # The watch id while no watch is running. The next poll may start one.
 _REFUSED: Final = -1  # The watch id once no further watch may start on the current connection.
 
-# Limits the wait for the sites' first snapshots, so that a slow site cannot block startup.
+# The maximum time that startup waits for the first snapshots from the remote sites. The limit
+# prevents a slow site from blocking startup.
 START_S: Final = 10.0
 
 
@@ -141,13 +143,16 @@ class SiteLink:
         # The connection that delivered the latest snapshot and now delivers the changes.
         self._followed_connection: NodeConnection | None = None
 
+        # The id of the current watch, or else `_NO_WATCH` or `_REFUSED`.
         self._watch_id = _NO_WATCH
 
         # A time at which the data in the current watch's snapshot was up to date.
         self._snapshot_in_sync_at_s = 0.0
 
         self._updater = SiteUpdater(self.site)
-        self.workers: list[asyncio.Task[None]] = []  # They run for as long as the link is open.
+
+        # The tasks that run for as long as the link is open.
+        self.workers: list[asyncio.Task[None]] = []
 
         # The changes to the replica that are waiting to be applied in order.
         self._steps = StepQueue(on_error=self._abort_after_error)

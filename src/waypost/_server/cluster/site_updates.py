@@ -33,7 +33,8 @@ from waypost.model import InstanceKey, Record, Revision, ServiceName, validate_i
 
 log = logging.getLogger("waypost.cluster.sites")
 
-# Yield to the event loop after this many instances, so that a large snapshot cannot stall the node.
+# The number of instances to apply before yielding to the event loop. Yielding regularly prevents a
+# large snapshot from stalling the node.
 _ROWS_AT_ONCE: Final = 5_000
 
 
@@ -48,7 +49,7 @@ class SiteUpdater:
         # The rules that take effect with the next event of the watch.
         self._rules: dict[ServiceName, RoutingRule | None] = {}
 
-        self._held: Updates = {}  # Held back until the hold ends.
+        self._held: Updates = {}  # The updates that are held back until the hold ends.
         self._held_since_s = -math.inf
 
         # The usable instances that the remote site lists as unconfirmed.

@@ -49,13 +49,16 @@ from waypost.errors import CorruptData, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.cluster")
 
-# Snapshots share a connection with consensus messages, and large chunks would delay those messages.
+# The size of a snapshot chunk. Snapshots share a connection with consensus messages, and large
+# chunks would delay those messages.
 CHUNK_BYTES: Final = 256 << 10
 
-# Four unacknowledged chunks are enough to overlap network and disk I/O, and need only 1 MiB.
+# The maximum number of unacknowledged chunks. Four chunks are enough to overlap network and disk
+# I/O, and need only 1 MiB of buffer space.
 WINDOW: Final = 4
 
-# The sender repeats its offer, because frames are dropped until the connection is ready.
+# How often the sender repeats its request to start a transfer. The request may have to be repeated,
+# because frames are dropped until the connection is ready.
 OFFER_RETRY_S: Final = 0.5
 
 # The time without progress after which the sender aborts, and the receiver accepts another sender.
@@ -73,7 +76,7 @@ RESEND_DELAYS_S: Final = (0.0, 0.25, 0.5, 1.0, 2.0, 4.0, 8.0)
 _SEND_RETRY_S: Final = 0.05  # How often a frame is sent again while the connection is not ready.
 _NOT_ACCEPTED: Final = -1  # The requested offset until the receiver has accepted the offer.
 
-# Receives the peer's id, the snapshot index, and whether the transfer succeeded.
+# A callback that receives the peer's id, the snapshot index, and whether the transfer succeeded.
 Sent = Callable[[int, int, bool], None]
 
 # Called with the sender's id when a snapshot is stored, but not installed yet.
@@ -210,8 +213,10 @@ class _OutgoingSnapshot:
         # The offset that the receiver requested last. It has all bytes before that offset.
         self._wanted_offset = _NOT_ACCEPTED
 
-        self._outcome: StreamDone | None = None  # None while the transfer is in progress.
-        self.is_unanswered = False  # The receiver did not respond to the offer in time.
+        # The outcome, or None while the transfer is in progress.
+        self._outcome: StreamDone | None = None
+
+        self.is_unanswered = False  # True if the receiver did not respond to the offer in time.
 
     def on_request(self, offset: int) -> None:
         self._wanted_offset = offset
@@ -361,7 +366,8 @@ class SnapshotReceiver:
         self._inbox: asyncio.Queue[tuple[int, int, bytes]] = asyncio.Queue(4 * WINDOW)
         self.task = asyncio.get_running_loop().create_task(self._work())
 
-        # Returns False while this node is writing its own snapshot, and so may not receive one.
+        # A callback that returns whether a snapshot may be received now. The callback returns False
+        # while this node is writing a local snapshot.
         self._is_allowed = is_allowed
 
     @property

@@ -92,7 +92,10 @@ class _NodeParts(NamedTuple):
     engine: MemberEngine
     peers: Cluster
     external_logs: EtcdLogs
-    is_log_without_epoch: bool  # The log on disk mentions no epoch yet, as on the first start.
+
+    # True if the log on the disk mentions no epoch yet, as on the node's first start.
+    is_log_without_epoch: bool
+
     had_disaster_recovery: bool
 
 

@@ -43,9 +43,15 @@ class _Phase(enum.Enum):
     """What the thread did in its last step."""
 
     WROTE = enum.auto()  # A batch was written. If no write follows, the thread marks the log.
-    MARKED = enum.auto()  # The commit index was recorded. If no work follows, the thread syncs it.
+
+    # The commit index was recorded without a sync. If no work follows, the thread syncs it.
+    MARKED = enum.auto()
+
     SYNCED = enum.auto()  # The commit index is durable, and nothing is left to do.
-    NEEDS_SEGMENT = enum.auto()  # The index is durable, but the next segment is not preallocated.
+
+    # The commit index is durable, but the next log segment has yet to be preallocated.
+    NEEDS_SEGMENT = enum.auto()
+
     DISK_FULL = enum.auto()  # A batch could not be written, and will be retried.
 
 
@@ -63,7 +69,7 @@ class _Work(NamedTuple):
     writes: list[Write]
     jobs: list[_Job]
     must_stop: bool
-    timed_out: bool  # Nothing at all was queued.
+    timed_out: bool  # True if nothing at all was queued.
     applied: int  # The index to record as the commit index.
 
 
@@ -101,8 +107,12 @@ class DiskThread:
         self._on_space = on_space
         self._on_synced = on_synced
 
-        self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()  # None stops the thread.
-        self._unwritten: list[Write] = []  # Taken from the queue, but not on the disk yet.
+        # The writes and jobs for the thread. None tells the thread to stop.
+        self._queue: SimpleQueue[Write | _Job | None] = SimpleQueue()
+
+        # The writes that have left the queue, but are not on the disk yet.
+        self._unwritten: list[Write] = []
+
         self._phase = _Phase.WROTE
         self._has_space = wal.has_room(1)
         self._applied = 0  # The index of the last applied entry, recorded as the commit index.
@@ -113,7 +123,7 @@ class DiskThread:
         self._preallocating: threading.Thread | None = None
 
         self.syncs = 0  # The number of batches that have been written and synced.
-        self.seconds = 0.0  # The total time that those batches took.
+        self.seconds = 0.0  # The total time that writing and syncing the batches took.
 
         self._stopped = asyncio.Event()
         self._thread = threading.Thread(

@@ -22,8 +22,8 @@ from waypost.errors import StorageFailed
 
 log = logging.getLogger("waypost.consensus")
 
-# Computing `fresh_ns` requires building the member's status, which is too slow to do for every
-# read.
+# How long the value of `fresh_ns` is cached. Computing the value requires building the member's
+# status, which is too slow to do for every read.
 FRESHNESS_CACHE_NS: Final = 1_000_000
 
 # The part of the last log segment that is kept free of new entries while the disk is full. It holds

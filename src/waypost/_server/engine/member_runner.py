@@ -109,7 +109,7 @@ class MemberRunner:
         self._on_status = on_status
         self._on_fatal = on_fatal
 
-        # They replicate the log. None for a node without a disk.
+        # The connections that replicate the log. A node without a disk has none.
         self.peers: LogPeers | None = None
 
         # Called whenever the cluster's members may have changed.
@@ -120,15 +120,18 @@ class MemberRunner:
 
         self.driver = Driver(member, self, sink, applied=applied, pump=self._after_steps)
         self.health = EngineHealth()
-        self._changes: dict[int, asyncio.Future[None]] = {}  # Pending epoch changes, by request id.
 
-        # Counts down, because the driver recognizes an epoch change by its negative id.
+        # The result of each pending epoch change, by request id.
+        self._changes: dict[int, asyncio.Future[None]] = {}
+
+        # The request id of the last epoch change. The ids count down, because the driver recognizes
+        # an epoch change by its negative id.
         self._last_change_id = -1
 
-        self.writes_under_way = 0  # The submitted disk writes that are not durable yet.
+        self.writes_under_way = 0  # The number of submitted disk writes that are not durable yet.
         self.is_stopping = False
 
-        # The latest load of another node's snapshot.
+        # The latest task that loads a snapshot from another node.
         self._loading: asyncio.Task[None] | None = None
 
         self._loop = asyncio.get_running_loop()

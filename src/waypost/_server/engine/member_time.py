@@ -6,7 +6,8 @@ from typing import Final
 
 from waypost._consensus.core.contract import FOREVER
 
-# A timer that fires this late shows that the process has stalled. Normal jitter is about 1 ms.
+# How late a timer must fire for the process to be considered stalled. The threshold is well above
+# the normal timer jitter of about 1 ms.
 LATE_NS: Final = 5_000_000
 
 # The remaining time below which an alarm is moved to a later deadline. Such an alarm would
@@ -30,6 +31,7 @@ class MemberTime:
         self.now = clock()
 
     def see(self) -> int:
+        """Read the clock, store the time in ``now`` and return it."""
         self.now = self.clock()
         return self.now
 

@@ -41,7 +41,8 @@ SNAPSHOT_LOG_BYTES_MIN: Final = 16 << 20
 # hours.
 QUIET_S: Final = 300.0
 
-QUIET_LOG_BYTES_MIN: Final = 256 << 10  # With less growth, a snapshot frees too little memory.
+# The log growth below which a snapshot would free too little memory to be worth writing.
+QUIET_LOG_BYTES_MIN: Final = 256 << 10
 
 # The minimum time between two small snapshots, which a high write rate would otherwise cause back
 # to back.
@@ -56,11 +57,12 @@ RETRY_S: Final = 5.0
 # The retry delay as a multiple of the failed attempt's duration. Retries use at most 5% CPU.
 _RETRY_FACTOR: Final = 20
 
-# The CPU time spent on encoding before yielding to the event loop. This limits the latency that a
-# snapshot adds to requests.
+# The maximum CPU time to spend encoding a snapshot before yielding to the event loop. This limits
+# the latency that a snapshot adds to requests.
 _TURN_S_MAX: Final = 0.015
 
-# The bytes encoded before yielding to the event loop. This limits the size of the write buffer.
+# The maximum number of snapshot bytes to encode before yielding to the event loop. This limits the
+# size of the write buffer.
 _TURN_BYTES_MAX: Final = 4 << 20
 
 # After a snapshot of this size, the node always returns unused memory to the operating system.
@@ -68,13 +70,15 @@ _TURN_BYTES_MAX: Final = 4 << 20
 # the same memory again. Never returning it would make the process grow with every new peak in load.
 _LARGE_BYTES: Final = 32 << 20
 
+# The minimum time between two releases of unused memory after small snapshots.
 _RELEASE_S: Final = 300.0
 
-# A node without a disk truncates its in-memory log after this many applied entries, which is
-# cheaper than truncating after each.
+# The number of applied entries after which a node without a disk truncates its in-memory log.
+# Truncating in batches is cheaper than truncating after every entry.
 COMPACT_ENTRIES: Final = 1024
 
-# It also truncates after this many applied bytes, which bounds memory use when entries are large.
+# The number of applied bytes after which a node without a disk truncates its in-memory log. This
+# bounds memory use when entries are large.
 COMPACT_BYTES: Final = 4 << 20
 
 
@@ -115,9 +119,9 @@ class OwnSnapshots:
         self._disk = disk
         self._run = run
         self._task: asyncio.Task[None] | None = None
-        self._size = 0  # The bytes of the last snapshot that this process wrote.
+        self._size = 0  # The size in bytes of the last snapshot that this process wrote.
         self._began_s = time.monotonic()
-        self._paused_until_s = 0.0  # A pause follows a small or failed snapshot.
+        self._paused_until_s = 0.0  # The end of the pause that follows a small or failed snapshot.
 
         # The start of the last snapshot after which memory was returned to the system.
         self._released_s = self._began_s

@@ -18,10 +18,11 @@ from waypost._consensus.epochs.step import MemberStatus
 # The minimum interval between traced writes, which keeps tracing cheap at high write rates.
 SAMPLE_S: Final = 1.0
 
-# The histogram of disk sync times ranges from a fast SSD to a stalled disk.
+# The histogram buckets for disk sync time. They range from a fast SSD to a stalled disk.
 SYNC_BUCKETS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 
-LATEST_SYNCS: Final = 25  # A disk is rated by few syncs, so that a repair is noticed quickly.
+# The number of syncs by which a disk is rated. With few syncs, a repair is noticed quickly.
+LATEST_SYNCS: Final = 25
 
 # How long a committed write stays traced, so that a member that is down cannot prolong it.
 _TRACE_MS_MAX: Final = 500
@@ -73,11 +74,12 @@ class ConsensusTrace:
         self.events: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
         self.writes: deque[ConsensusEvent] = deque(maxlen=_HISTORY_MAX)
         self.traced_write: ConsensusEvent | None = None
-        self.elections = 0  # How often the leader or its round has changed.
+        self.elections = 0  # The number of times that the leader or its round has changed.
         # The number of syncs in each bucket of `SYNC_BUCKETS_S`, and then of the slower ones.
         self.syncs = [0] * (len(SYNC_BUCKETS_S) + 1)
         self._leadership: tuple[int, int] | None = None  # The last known leader and its round.
-        # The monotonic time and the duration of each sync, in seconds.
+
+        # The monotonic time and the duration of each of the latest syncs, in seconds.
         self._latest_syncs: deque[tuple[float, float]] = deque(maxlen=LATEST_SYNCS)
 
     def synced(self, seconds: float) -> None:

@@ -24,11 +24,16 @@ from waypost.model._limits import SERVICE_CHARS_MAX
 # forgotten before an alert would fire.
 CALLED_S: Final = 45.0
 
-# The most unknown names to remember. A flood of other names does not displace them.
+# The number of unknown names to remember. A flood of other names does not displace them.
 LOOKUPS_MAX: Final = 1_000
 
-SAMPLED_CONSUMERS_MAX: Final = 16  # Keeps a request cheap for a service with many consumers.
-SAMPLE_BYTES_MAX: Final = 65_536  # Limits memory, because the node stores a sample per watch.
+# The maximum number of consumers to sample per request. The limit keeps sampling cheap for services
+# with many consumers.
+SAMPLED_CONSUMERS_MAX: Final = 16
+
+# The maximum size of one sample. The node stores a sample per watch, so this limits memory use.
+SAMPLE_BYTES_MAX: Final = 65_536
+
 _decode_choice: Final = msgspec.msgpack.Decoder(Choice).decode
 
 
@@ -69,8 +74,10 @@ class Consumer(msgspec.Struct, eq=False):
     account: str
     name: Callable[[], str]
     request_sample: Callable[[], None]
-    is_requested: bool = False  # The node has asked for a sample that has not arrived yet.
-    sample: tuple[float, Choice] | None = None  # The latest one, with its monotonic arrival time.
+    is_requested: bool = False  # Whether the node has asked for a sample that has not arrived yet.
+
+    # The latest sample, with the monotonic time at which it arrived.
+    sample: tuple[float, Choice] | None = None
 
     def on_sample(self, body: bytes) -> None:
         if len(body) > SAMPLE_BYTES_MAX:

@@ -31,8 +31,10 @@ class EngineStatus(msgspec.Struct, frozen=True, gc=False):
     members: tuple[str, ...]
     # The members' native addresses, or empty if there are no peers.
     addresses: tuple[str, ...] = ()
-    # A majority of the members has stored all entries of the previous epochs.
+
+    # Whether a majority of the members has stored all entries of the previous epochs.
     released: bool = True
+
     is_disk_full: bool = False
     # The nodes that an external log knows to be running, even if this node cannot reach them.
     running: frozenset[str] = frozenset()

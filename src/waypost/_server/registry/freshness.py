@@ -19,14 +19,18 @@ from waypost.errors import CutOff, ReadOnly, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.server")
 
-BARRIER_TIMEOUT_S: Final = 5.0  # A linearizable read can wait through several elections.
-RETRY_S: Final = 0.02  # The delay after a failed read barrier avoids a busy loop during elections.
+# The timeout for a linearizable read. It is long enough to span several elections.
+BARRIER_TIMEOUT_S: Final = 5.0
+
+# The delay before retrying a failed read barrier. The delay avoids a busy loop during elections.
+RETRY_S: Final = 0.02
 
 # The data age of a node that has never caught up with the cluster. It is the largest integer that
 # JSON parsers can represent exactly.
 AGE_UNKNOWN_MS: Final = 2**53 - 1
 
-# After this time without a quorum, a node counts as cut off. A normal election takes less.
+# The time without a quorum after which a node is considered cut off from the cluster. The value is
+# longer than a normal election takes.
 CUT_OFF_MS: Final = 2_000
 
 # How long to wait for a quorum before raising `CutOff`. If the process was merely paused, this lets
@@ -116,12 +120,15 @@ class ReadWaiter(Protocol):
 
     def done(self) -> bool: ...
 
-    def set_result(self, result: None, /) -> None: ...
+    def set_result(self, result: None, /) -> None:
+        """Complete the read, once this node has applied all previously committed entries."""
+        ...
 
     def set_exception(self, error: WaypostError, /) -> None: ...
 
 
-_Waiter = tuple[float, ReadWaiter]  # A pending read, with its deadline in seconds.
+# A pending read, as a tuple of its deadline in seconds and the object to notify.
+_Waiter = tuple[float, ReadWaiter]
 
 
 class LinearizableReads:
@@ -137,9 +144,14 @@ class LinearizableReads:
         self._request_id = 0  # The id of the current round, or 0 if there is none.
         self._current: list[_Waiter] = []  # The reads in the current round.
         self._next: list[_Waiter] = []  # The reads that wait for the next round.
-        self._starting: Timer | None = None  # Starts the next round. None if no start is scheduled.
-        self._watchdog: Timer | None = None  # Fails the reads whose deadline has passed.
-        # From `refuse_all`. Every later read fails with it.
+
+        # The timer that starts the next round, or None if no start is scheduled.
+        self._starting: Timer | None = None
+
+        # The timer that fails the reads whose deadline has passed.
+        self._watchdog: Timer | None = None
+
+        # The error from `refuse_all`, with which every later read fails.
         self._failure: WaypostError | None = None
 
     def barrier(self) -> asyncio.Future[None]:

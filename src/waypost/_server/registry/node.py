@@ -42,10 +42,12 @@ from waypost.model import Attachment, Revision
 
 class Startup(NamedTuple):
     started_ns: int
-    waits_until_secured: bool = False  # Clients must wait until the registry is secured.
-    # This node creates or joins a new registry that must enable authentication first.
+    waits_until_secured: bool = False  # Whether clients must wait until the registry is secured.
+
+    # True if this node creates or joins a new registry that must enable authentication first.
     bootstraps_secured: bool = False
-    revision: Revision = 0  # As recovered from the data directory.
+
+    revision: Revision = 0  # The revision that the node recovered from its data directory.
 
 
 _SECOND_NS: Final = 1_000_000_000
@@ -93,15 +95,21 @@ class Node:
         self.freshness = Freshness(name, clock)
         self.clients = Clients(clock())
 
-        # These run after an identity or the security mode changes.
+        # Callbacks that run after an identity or the security mode changes.
         self.on_new_access: list[Callable[[], None]] = []
+
         self.on_tick: list[Callable[[], None]] = []
-        # These run about once a second, for the periodic work that is not urgent.
+
+        # Callbacks for the periodic work that is not urgent. They run about once a second.
         self.on_second: list[Callable[[], None]] = []
+
         self._second_ends_ns = 0
-        # These run when the node begins to stop, while its peers are still connected.
+
+        # Callbacks that run when the node begins to stop, while its peers are still connected.
         self.on_stop: list[Callable[[], None]] = []
-        self.peers: PeerNodes  # They depend on this node, so `start` receives them.
+
+        # The other nodes. They depend on this node, so `start` receives them.
+        self.peers: PeerNodes
 
         self.liveness = Liveness(
             name,
@@ -114,17 +122,23 @@ class Node:
             hold_ms=self.settings.silent_hold_ms,
         )
         self.sessions = self.liveness.sessions
-        # One for each member, or empty for a single-node cluster.
+
+        # The native address of each cluster member, or empty for a single-node cluster.
         self.native_addresses: tuple[str, ...] = ()
 
         self.admission = Admission()
         self._engine: Engine | None = None  # None until `start`.
-        self._is_leaving = False  # `hand_over` has begun. The node serves, but is no longer ready.
-        self.is_stopping = False  # `stop` has begun. The node rejects new requests.
+
+        # Whether `hand_over` has begun. The node still serves, but is no longer ready.
+        self._is_leaving = False
+
+        self.is_stopping = False  # Whether `stop` has begun. The node rejects new requests.
         self.keys = keys or NodeKeys("", name)
         data_dir = self.settings.data_dir
         self.audit_trail = AuditTrail(data_dir, wall_ms) if data_dir else None
-        self._failure: WaypostError | None = None  # Set once the log has failed permanently.
+
+        # The error with which the log has failed permanently, if it has.
+        self._failure: WaypostError | None = None
 
         # ``problems.guard`` calls a function, and reports its exception instead of raising it.
         self.ticker = Ticker(

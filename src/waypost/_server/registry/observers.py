@@ -30,8 +30,8 @@ REPAIR_NS: Final = 1_000_000_000
 # How often the caches of parsed names are trimmed. Refilling them this rarely costs little.
 TRIM_NS: Final = 300_000_000_000
 
-# The entries that such a cache may keep in addition to two per instance. They serve names that are
-# not in the catalog, such as the addresses of clients.
+# The number of entries that a cache of parsed names may keep in addition to two per instance. The
+# spare entries serve names that are not in the catalog, such as the addresses of clients.
 _SPARE_NAMES: Final = 256
 
 
@@ -50,12 +50,16 @@ class Observers:
         self.watches = Watches(catalog, scheduler().run, problems.crashed)
         self.key_waits = KeyWaits()
         self.consumers = Consumers()
-        # These receive the names of changed services before the watchers are notified.
+
+        # Callbacks that receive the names of changed services before the watchers are notified.
         self.on_services_changed: list[_Listener] = []
-        # These run when an entry changes a check or a node (see `ReadView`).
+
+        # Callbacks that run when an entry changes a check or a node (see `ReadView`).
         self.on_checks_changed: list[CheckListener] = []
-        # These run after every log entry. They must be fast, because writes wait.
+
+        # Callbacks that run after every log entry. They must be fast, because writes wait.
         self.on_applied: list[Callable[[Revision, Applied], None]] = []
+
         # The names that each listener has failed to handle, which `tick` passes to it again.
         self._missed: dict[_Listener, set[ServiceName]] = {}
         self._repaired_ns = now_ns

@@ -21,8 +21,8 @@ _IN_MEMORY: Final = (
     "This node runs in memory, so other nodes cannot join it. Start it with --data-dir."
 )
 
-# How often the nodes compare their client counts. Redirected clients normally reconnect within this
-# interval, so the next comparison includes them.
+# How often the nodes compare their client counts in order to rebalance connections. Redirected
+# clients normally reconnect within this interval, so the next comparison includes them.
 REBALANCE_NS: Final = 1_000_000_000
 
 
@@ -283,12 +283,17 @@ class Clients:
     """The connection count of a node, and the callbacks that redirect clients to other nodes."""
 
     def __init__(self, now_ns: int) -> None:
-        self.connections = 0  # The open native connections.
-        # Clients should use these besides the members.
+        self.connections = 0  # The number of open native connections.
+
+        # The addresses of the learners that clients should use besides the members.
         self.learner_addresses: tuple[str, ...] = ()
-        self.on_move: list[Callable[[], None]] = []  # These redirect all clients to another node.
-        # These receive a list of addresses, and redirect one client to each.
+
+        # Callbacks that redirect all clients to another node.
+        self.on_move: list[Callable[[], None]] = []
+
+        # Callbacks that receive a list of addresses and redirect one client to each address.
         self.on_rebalance: list[Callable[[list[str]], None]] = []
+
         self._rebalanced_ns = now_ns
 
     def connected(self) -> None:

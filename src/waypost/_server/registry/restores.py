@@ -20,9 +20,9 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 from waypost.model import is_resolvable
 
-# For this long after a restore, lookups fail instead of returning only unconfirmed instances.
-# Python providers and agents return within this time. A longer one would lock out new consumers of
-# a service whose providers renew rarely.
+# How long after a restore lookups fail instead of returning only unconfirmed instances. Python
+# providers and agents return within this time. A longer one would lock out new consumers of a
+# service whose providers renew rarely.
 RETURN_MS: Final = 10_000
 
 # How long `Restore.recorded` waits for `MarkRestored`, which delays the start of a node.

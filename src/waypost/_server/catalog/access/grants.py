@@ -118,7 +118,8 @@ def _may_run_agent(grants: Grants, node: NodeName) -> bool:
     return covers(grants.agent, node)
 
 
-# The authorization of each kind of request. One without a rule, such as BACKUP, requires an admin.
+# The authorization rule for each kind of request. Requests without a rule, such as BACKUP, require
+# an admin.
 REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     # These requests are always allowed, because each command in them is authorized separately.
     wire.WRITE: _always,

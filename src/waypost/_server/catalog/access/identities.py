@@ -500,6 +500,7 @@ def may_have_holders(grants: Grants) -> bool:
 
 
 def without_tokens(identity: Identity, is_ended: Callable[[Credential], bool]) -> Identity:
+    """Return an identity without the selected valid and expired tokens."""
     return replace(
         identity,
         credentials=tuple(token for token in identity.credentials if not is_ended(token)),

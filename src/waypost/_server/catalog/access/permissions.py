@@ -94,7 +94,8 @@ NEEDS_TOKEN: Final = (
 # The description of a command that has no rule, and therefore requires an admin.
 _ADMIN_ACTION: Final = "perform this admin operation"
 
-_SHOWN_NAME_MAX: Final = 200  # The characters of a client's service name that an error shows.
+# The number of characters of a client's service name that an error message shows.
+_SHOWN_NAME_MAX: Final = 200
 
 
 # Entry points
@@ -312,7 +313,9 @@ def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
 
 @dataclass(frozen=True)
 class Rule:
-    action: str  # A verb phrase for "permission denied". `{}` stands for the service or the key.
+    # A verb phrase for "permission denied" messages. `{}` stands for the service or the key.
+    action: str
+
     allows: Callable[[Identity, Any], bool]
 
 

@@ -19,8 +19,8 @@ _CLIENT_PREFIX: Final = "by:"
 LEASE_PREFIX: Final = "lease:"
 LOCK_SESSION_PREFIX: Final = "holder:"
 
-# A hash binds a lock session's id to its owner. The id is formatted as a UUID, and the hash fills
-# its last group, which has 12 hex digits.
+# The number of hex digits in the hash that binds a lock session id to its owner. The id is
+# formatted as a UUID, and the hash is stored in the UUID's last group, which has 12 digits.
 _OWNER_HASH_DIGITS: Final = 12
 
 

@@ -26,7 +26,10 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.trust import AdmittedNode, Invite
 from waypost.errors import Rejected
 
-INVITES_MAX: Final = 256  # Counts unexpired invites. Low, because each change copies their table.
+# The maximum number of unexpired invites. The whole invite table is copied whenever it changes, so
+# the limit is low.
+INVITES_MAX: Final = 256
+
 _OTHER_SECRET: Final = Refused(
     Rejected.code, "The cluster secret changed in the meantime. Try again."
 )

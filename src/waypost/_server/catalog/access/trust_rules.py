@@ -39,7 +39,8 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import SESSION, Resource
 from waypost.errors import Invalid, Rejected
 
-PURGE_MAX: Final = 500  # The resources and identities that one command removes, in about 10 ms.
+# The number of resources and identities that one command removes, in about 10 ms.
+PURGE_MAX: Final = 500
 
 _Verdict = Literal["accepted", "refused", "unknown"]
 
@@ -240,7 +241,8 @@ class _TokenReview:
         self._now_ms = now_ms
         self._has_same_audience = rule.audience == before.audience
 
-        # A cache by claims, because the tokens of one subject usually have equal claims.
+        # The cached verdicts by claims, because the tokens of one subject usually have equal
+        # claims.
         self._verdicts: dict[object, _Verdict] = {}
 
     def surviving(self, tokens: tuple[Credential, ...]) -> tuple[Credential, ...]:

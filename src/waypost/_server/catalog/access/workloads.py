@@ -26,13 +26,15 @@ from waypost._server.catalog.tables.identities import IdentityTable
 from waypost._server.tenants import fair_room
 from waypost.errors import Rejected, Unavailable
 
-_RESERVED_IDENTITIES: Final = 1_000  # Logins leave these free, so that admins can create some.
+# The number of identities that logins leave free, so that admins can still create some.
+_RESERVED_IDENTITIES: Final = 1_000
 
-# Applies separately to a workload's shared and unshared tokens. Each Nomad task and service has its
-# own token, so the limit covers a job with many allocations.
+# The maximum number of tokens per workload. It applies separately to shared and unshared tokens.
+# Each Nomad task and service has its own token, so the limit covers a job with many allocations.
 WORKLOAD_TOKENS_MAX: Final = 256
 
-_TOKENS_MAX: Final = 50_000  # For all rules together. Valid and expired tokens count separately.
+# The limit on the tokens of all rules. It applies separately to valid and expired tokens.
+_TOKENS_MAX: Final = 50_000
 
 # The delay of a logout. An immediate one would cancel its own request before the response.
 _LOGOUT_MS: Final = 1_000

@@ -60,7 +60,10 @@ class Replica(NamedTuple):
 
     machine: str
     version: str
-    health: Health  # That of a service's instance. A running worker or job is passing.
+
+    # The health of a service's instance. The running process of a worker or a job is passing.
+    health: Health
+
     is_silent: bool
     since_ms: int  # The cluster time at which the process got its present health.
     host: str = ""  # The address of a service's instance.

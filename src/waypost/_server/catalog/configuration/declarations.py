@@ -58,7 +58,7 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.ownership import DECLARATION, Resource
 from waypost.errors import Denied, Invalid, Rejected
 
-# Limits the services, workers and jobs of an open registry, which has no quotas.
+# The maximum number of services, workers and jobs in an open registry, which has no quotas.
 DECLARATIONS_MAX: Final = 4_096
 
 # The effect on the number of entries, for each action that changes an entry's value.

@@ -22,7 +22,8 @@ from waypost._server.catalog.tables.declarations import Run
 from waypost.errors import Rejected
 from waypost.model import ServiceName
 
-ENDED_MAX: Final = 10  # The ended runs kept per program. Enough for a job on a few machines.
+# The number of ended runs that are kept per program. It covers a job on a few machines.
+ENDED_MAX: Final = 10
 
 # The time without a crash after which a worker's count of consecutive crashes starts again.
 # Kubernetes resets its restart backoff after the same time.

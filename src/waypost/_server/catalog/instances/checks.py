@@ -61,7 +61,9 @@ from waypost.model._limits import CHECKS_PER_OWNER_MAX
 # The kinds of checks whose results show whether their target is running.
 SIGNS_OF_LIFE: Final = frozenset(("ttl", "script", *DIALLED_KINDS))
 
-CHECKS_MAX: Final = 200_000  # Bounds memory use, and the probes that a registry's nodes must run.
+# The maximum number of health checks in a registry. The limit bounds both memory use and the number
+# of probes that the nodes must run.
+CHECKS_MAX: Final = 200_000
 
 
 def put_check(catalog: Catalog, command: PutCheck) -> Outcome:

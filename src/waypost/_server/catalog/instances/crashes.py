@@ -20,7 +20,8 @@ from waypost.model import InstanceKey, Record, is_drained, is_pickable
 # How long a crash is reported. A day outlasts a night, and retired services still disappear.
 CRASH_MS: Final = 24 * 3_600_000
 
-CRASHES_MAX: Final = 300  # Crashed services have no instances, so no quota bounds them.
+# The maximum number of crashed services. They have no instances, so no quota bounds them.
+CRASHES_MAX: Final = 300
 
 
 def note_removal(catalog: Catalog, record: Record) -> None:

@@ -29,8 +29,11 @@ from waypost._server.catalog.tables.ownership import NODE
 from waypost.errors import Invalid, Unavailable, UnknownNode
 from waypost.model import Cause
 
-NODES_MAX: Final = 100_000  # Bounds memory use and the size of snapshots.
-REMOVED_AT_ONCE: Final = 256  # Limits the instances of one `RemoveMachine`, to keep it short.
+# The maximum number of registered nodes. The limit bounds memory use and the size of snapshots.
+NODES_MAX: Final = 100_000
+
+# The maximum number of instances that one `RemoveMachine` deregisters, which keeps it short.
+REMOVED_AT_ONCE: Final = 256
 
 
 def put_node(catalog: Catalog, command: PutNode) -> Outcome:

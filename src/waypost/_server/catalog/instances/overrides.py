@@ -61,12 +61,20 @@ RETAINED_MS: Final = 120_000
 # requests and never undo them, and the next container may get the same address.
 DRAIN_RETAINED_MS: Final = 24 * 3_600_000
 
-VALUES_BYTES_MAX: Final = 16 << 10  # Per encoded override. Nacos itself accepts 1 KiB of metadata.
-GONE_MAX: Final = 4_096  # Overrides without an instance in an open registry, which has no quotas.
-_EXPIRED_PER_ENTRY: Final = 2_048  # The overrides that one log entry frees, in a few milliseconds.
-COPIES_MAX: Final = 128  # The secondary ids that an override reaches. Allows a process per core.
+# The maximum encoded size of an override. Nacos itself accepts 1 KiB of metadata.
+VALUES_BYTES_MAX: Final = 16 << 10
 
-HOSTS_MAX: Final = 4_096  # Drains in an open registry, which has no quotas. They take at most 6 MB.
+# The maximum number of overrides without an instance in an open registry, which has no quotas.
+GONE_MAX: Final = 4_096
+
+# The maximum number of overrides that one log entry frees, which takes a few milliseconds.
+_EXPIRED_PER_ENTRY: Final = 2_048
+
+# The number of secondary ids that an override reaches. It allows a process for each core.
+COPIES_MAX: Final = 128
+
+# The maximum number of drains in an open registry, which has no quotas. They take at most 6 MB.
+HOSTS_MAX: Final = 4_096
 
 # The time between two searches for unused drains, each of which reads all overrides.
 _REVIEW_MS: Final = 600_000

@@ -40,8 +40,8 @@ from waypost.errors import Invalid, Rejected, Superseded, UnknownInstance, Unkno
 from waypost.model import Cause, InstanceId, Record, SessionId
 from waypost.model._limits import CHECKS_PER_OWNER_MAX, INSTANCES_PER_SERVICE_MAX
 
-# All JSON parsers represent integers up to this value exactly (RFC 8259, section 6). The catalog
-# refuses a request for a higher incarnation.
+# The highest valid incarnation. The catalog refuses a request for a higher one. All JSON parsers
+# represent integers up to this value exactly (RFC 8259, section 6).
 INCARNATION_MAX = 2**53 - 1
 
 # The highest value to which a client's request may raise the counter. The upper half of the range

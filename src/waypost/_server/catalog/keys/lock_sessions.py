@@ -27,12 +27,15 @@ from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost.errors import Invalid, UnknownLockSession
 from waypost.model import SessionId
 
-LOCK_SESSIONS_MAX: Final = 65_536  # Bounds memory use if clients never close their sessions.
+# The maximum number of open lock sessions. The limit bounds memory use if clients never close their
+# sessions.
+LOCK_SESSIONS_MAX: Final = 65_536
 
 # The longest time for which a key cannot be locked after its holder's session ends, as in Consul.
 LOCK_DELAY_MS_MAX: Final = 60_000
 
-# A lock session actually expires after this multiple of its TTL, as in Consul.
+# The factor by which a lock session's TTL is multiplied to get its actual expiry time. Consul uses
+# the same factor.
 LEASE_TTLS: Final = 2
 
 _SESSION: Final = "holder:"

@@ -23,7 +23,8 @@ from waypost._server.catalog.keys.lock_sessions import unknown_lock_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.keys import Pair
 
-# Limits the keys and values that one transaction may read, and thus the size of its result.
+# The maximum total size of the keys and values that one transaction may read. The data is returned
+# in the transaction's result, so this limit bounds the size of the result.
 READ_BYTES_MAX: Final = 1 << 20
 
 MissKind = Literal[
@@ -57,9 +58,15 @@ class Draft:
 
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._changed: dict[str, Pair | None] = {}  # The staged pairs. None marks a deleted key.
-        self._steps: list[Pair | DropKey] = []  # `commit` replays these in order.
-        self._bytes_left = READ_BYTES_MAX  # What the transaction's results may still contain.
+
+        # The staged state of each changed key. None marks a deleted key.
+        self._changed: dict[str, Pair | None] = {}
+
+        # The writes and deletions that `commit` replays, in order.
+        self._steps: list[Pair | DropKey] = []
+
+        # The number of bytes that the transaction's results may still contain.
+        self._bytes_left = READ_BYTES_MAX
 
     def operate(self, operation: KeyOperation) -> list[Pair] | Miss:
         """Run one operation and return the affected key-value pairs, or a ``Miss`` if it fails.

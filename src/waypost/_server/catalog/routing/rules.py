@@ -41,7 +41,7 @@ from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import Instance, InstanceId, ServiceName, is_pickable, is_resolvable
 from waypost.model._names import command_argument
 
-RULES_MAX: Final = 4_096  # For an open registry, which has no quotas.
+RULES_MAX: Final = 4_096  # The maximum number of rules in an open registry, which has no quotas.
 
 # The quota charged to an identity that declares automatic rollouts. It covers their rule.
 _AUTOMATIC_BYTES: Final = 2_048
@@ -52,11 +52,15 @@ _AUTOMATIC_BYTES: Final = 2_048
 # avoid a canary by omitting its version.
 _CHANGES_PER_ENTRY_MAX: Final = 4
 
-_REGISTRY: Final = Author()  # For changes that the registry makes itself. Its `is_node` is True.
+# The author of the changes that the registry makes by itself. Its `is_node` is True.
+_REGISTRY: Final = Author()
+
 _CHANGED: Final = 1  # The outcome of a `SetRouting` that has stored or removed a rule.
 _NOTHING_TO_REMOVE: Final = 0
 
-ENFORCED_MAX: Final = 16_000  # Equals the limit on identities.
+# The maximum number of enforced services, which equals the limit on identities.
+ENFORCED_MAX: Final = 16_000
+
 TOO_MANY: Final = Refused(
     Invalid.code,
     f"The limit of {ENFORCED_MAX} enforced services has been reached. Run 'waypost mtls SERVICE "

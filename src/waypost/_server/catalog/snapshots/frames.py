@@ -49,9 +49,15 @@ from waypost.model import (
 )
 
 MAGIC: Final = "waypost catalog"
-ROWS_PER_FRAME: Final = 256  # Small frames are quick to encode and decode.
-LARGE_ROWS_PER_FRAME: Final = 64  # For tables that are slower to decode, such as checks.
-_PROGRAMS_PER_FRAME: Final = 4  # Each worker or job may have over a hundred runs.
+
+# The maximum number of rows per frame. Small frames are quick to encode and decode.
+ROWS_PER_FRAME: Final = 256
+
+# The maximum number of rows per frame for tables that are slower to decode, such as checks.
+LARGE_ROWS_PER_FRAME: Final = 64
+
+# The maximum number of workers or jobs in one frame of runs. Each may have over a hundred runs.
+_PROGRAMS_PER_FRAME: Final = 4
 
 
 class _Array(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -78,10 +84,10 @@ class Head(FormatPrefix, frozen=True, tag=0):
     sessions: int
     clients: int
     has_keyspace: bool
-    table_rows: int  # The total in all frames of the type `TableFrame`.
+    table_rows: int  # The total number of rows in all frames of the type `TableFrame`.
     checks_revision: Revision
     nodes_revision: Revision
-    expiry_revision: Revision  # When the windows of recent writes last expired.
+    expiry_revision: Revision  # The revision at which the windows of recent writes last expired.
 
 
 class SessionRow(_Array, frozen=True):

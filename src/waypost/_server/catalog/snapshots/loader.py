@@ -31,7 +31,9 @@ class SnapshotLoader:
         self._keyspace_rows = 0
         self._access: frames.Access | None = None
         self._table_rows = 0
-        self._silent: dict[InstanceKey, None] = {}  # Suspect instances, for `ServiceTable.silent`.
+
+        # The suspect instances, which become `ServiceTable.silent`.
+        self._silent: dict[InstanceKey, None] = {}
 
     def take(self, frame: Frame) -> None:
         catalog = self._catalog

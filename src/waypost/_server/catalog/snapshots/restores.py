@@ -29,10 +29,12 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost.model import TTL_MS_DEFAULT, Record, Revision, Silence, is_resolvable
 
-_START_S: Final = 1_767_225_600  # The count starts at this Unix time, the beginning of 2026.
+# The Unix time from which revisions are counted, which is the beginning of 2026.
+_START_S: Final = 1_767_225_600
 
-# More entries than a log can commit in a second. Revisions stay below 10**14 until 2057, so that
-# Lua prints them exactly, and below Consul's timed indexes (2**50) for over 300 years.
+# This rate is more than the entries that a log can commit in a second. Revisions stay below 10**14
+# until 2057, so that Lua prints them exactly, and below Consul's timed indexes (2**50) for over 300
+# years.
 _REVISIONS_PER_S: Final = 100_000
 
 # The number of revisions to skip if the clock is behind the catalog, and therefore of no use.

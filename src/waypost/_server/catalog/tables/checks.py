@@ -32,8 +32,10 @@ class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
     declared: Health
     why: str
     checks: States  # The instance's own checks. Those of its node are in `CheckTable.nodes`.
-    node: NodeName = ""  # Where the instance runs. `CheckTable.put` sets this.
-    is_evicted: bool = False  # Silent checks make the instance critical, until none is silent.
+    node: NodeName = ""  # The node that the instance runs on. `CheckTable.put` sets this field.
+
+    # Whether silent checks make the instance critical. The flag lasts until none is silent.
+    is_evicted: bool = False
 
 
 class CheckTable:
@@ -53,9 +55,11 @@ class CheckTable:
     def __init__(self) -> None:
         self.instances: dict[InstanceKey, CheckedInstance] = {}
         self.nodes: dict[NodeName, States] = {}
-        self.revision: Revision = 0  # The latest change to any check, including removals.
 
-        # For each service, the latest change to its checks or nodes.
+        # The revision of the latest change to any check, including removals.
+        self.revision: Revision = 0
+
+        # For each service, the revision of the latest change to its checks or nodes.
         self.revisions: dict[ServiceName, Revision] = {}
 
         self.count = 0
@@ -74,12 +78,12 @@ class CheckTable:
         # assignment enables tracking.
         self.changed: dict[InstanceKey | NodeName, None] | None = None
 
-        # A cache, which is not replicated, where `features.agents.sessions` stores a random version
-        # per node. The table only invalidates it: a node's version is removed when the node's
-        # checks, its instances or their checks change.
+        # A cache for `features.agents.sessions`, which stores a random version per node here. The
+        # table only invalidates the cache. It removes a node's version when the node's checks, its
+        # instances or their checks change. The cache is not replicated.
         self.versions: dict[NodeName, bytes] = {}
 
-        # What `reported_at` returns for the revision `_reported_revision`.
+        # The dict that `reported_at` returns for the revision `_reported_revision`.
         self._reported: dict[CheckKey, bool] = {}
 
         self._reported_revision: Revision = 0
@@ -132,6 +136,7 @@ class CheckTable:
         return self._by_check_id.get((node, check_id), {})
 
     def overlaid(self) -> CheckTable:
+        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = CheckTable()
         copy.instances = overlay(self.instances)
         copy.nodes = overlay(self.nodes)

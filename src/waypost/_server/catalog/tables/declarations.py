@@ -28,13 +28,15 @@ class Run(msgspec.Struct, frozen=True, array_like=True, gc=False):
     exit_code: int | None
     failure: str
     since_ms: int  # The cluster time at which the run started or ended.
-    time_ms: int  # The same moment in Unix time.
-    due_in_ms: int | None = None  # From that moment until the next run of a scheduled job is due.
+    time_ms: int  # The Unix time at which the run started or ended.
+
+    # The time from the run's start or end until the next run of a scheduled job is due.
+    due_in_ms: int | None = None
 
     # The crashes in a row of a worker's version on this host, including this run's.
     crashes: int = 0
 
-    first_crash_ms: int = 0  # The cluster time of the first of those crashes.
+    first_crash_ms: int = 0  # The cluster time of the first of the crashes in a row.
 
 
 class DeclarationTable(msgspec.Struct, eq=False):

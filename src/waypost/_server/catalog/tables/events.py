@@ -7,7 +7,7 @@ import msgspec
 
 from waypost.model import Revision
 
-EVENTS_MAX: Final = 256  # Consul keeps the same number of recent events.
+EVENTS_MAX: Final = 256  # The number of recent events to keep. Consul keeps the same number.
 
 
 class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -17,11 +17,13 @@ class UserEvent(msgspec.Struct, frozen=True, array_like=True, gc=False):
     node: str
     service: str
     tag: str
-    number: int  # Events are numbered in sequence, from 1.
+    number: int  # The sequence number of the event, starting at 1.
     revision: Revision
 
 
 class EventLog:
     def __init__(self) -> None:
-        self.latest: deque[UserEvent] = deque(maxlen=EVENTS_MAX)  # Oldest first.
-        self.count = 0  # All events that were ever fired.
+        # The most recent events, oldest first.
+        self.latest: deque[UserEvent] = deque(maxlen=EVENTS_MAX)
+
+        self.count = 0  # The number of events that were ever fired.

@@ -18,8 +18,8 @@ from waypost._base.protocol.access.trust_rules import TrustRule, rule_name_of
 from waypost._base.protocol.native.commands import IDENTITY_CHANGED, ActFor, Refused
 from waypost.model import Revision
 
-# The logouts that are remembered per identity. A person needs fewer in one day. At the limit, the
-# oldest logout also ends every session of the identity that began before it.
+# The number of logouts that are remembered per identity. A person needs fewer in one day. At the
+# limit, the oldest logout also ends every session of the identity that began before it.
 LOGOUTS_MAX: Final = 32
 
 # How long a logout is remembered after its session has expired, in case a node's clock is late.
@@ -41,8 +41,13 @@ ConsoleSession = tuple[int, int]
 class IdentityTable:
     def __init__(self) -> None:
         self.by_name: dict[str, Identity] = {}
-        self.by_token_hash: dict[bytes, str] = {}  # The identity's name for each valid token.
-        self.by_expired_hash: dict[bytes, str] = {}  # The identity's name for each expired token.
+
+        # The identity name for the hash of each valid token.
+        self.by_token_hash: dict[bytes, str] = {}
+
+        # The identity name for the hash of each expired token.
+        self.by_expired_hash: dict[bytes, str] = {}
+
         self._ends_ms: dict[str, int] = {}  # When each identity's first token expires, if one does.
 
         # When each identity's first expired token is forgotten.
@@ -52,11 +57,17 @@ class IdentityTable:
         self.rules: dict[str, TrustRule] = {}
         self.revoked: set[str] = set()  # The names of the identities with `is_revoked`.
         self.identities_by_rule: Counter[str] = Counter()
-        self.tokens_by_rule: Counter[str] = Counter()  # The valid tokens of each trust rule.
+
+        # The number of valid tokens of each trust rule.
+        self.tokens_by_rule: Counter[str] = Counter()
+
         self.expired_by_rule: Counter[str] = Counter()
         self.is_enforced = False
-        self.revision: Revision = 0  # The latest change, or 0 if no identity has ever existed.
-        self.has_admin = False  # At least one admin has a token that never expires.
+
+        # The revision of the latest change, or 0 if no identity has ever existed.
+        self.revision: Revision = 0
+
+        self.has_admin = False  # Whether at least one admin has a token that never expires.
 
         # The cluster time at which the next credential expires, or 0 if none will.
         self.next_end_ms = 0
@@ -64,8 +75,9 @@ class IdentityTable:
         # The cluster time at which the next expired token is forgotten, or 0 if there is none.
         self.next_forget_ms = 0
 
-        # Lets readers detect that the permitted callers may have changed. It is replaced when an
-        # identity is added or removed, and when its stamp or the result of `calls_of` changes.
+        # A marker that lets readers detect that the permitted callers may have changed. It is
+        # replaced with a new object when an identity is added or removed, and when its stamp or the
+        # result of `calls_of` changes.
         self.callers_version = object()
 
         # The console sessions that each identity has ended, oldest first.

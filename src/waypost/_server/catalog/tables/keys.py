@@ -33,16 +33,16 @@ from waypost.model import Revision
 
 PAIR_BYTES: Final = 256  # The approximate memory overhead of a pair, beyond its key and value.
 
-# Tombstones record deleted keys. Computing the revision of a prefix scans them, so the limit keeps
-# that scan short.
+# The maximum number of tombstones, which record deleted keys. Computing the revision of a prefix
+# scans the tombstones, so the limit keeps that scan short.
 TOMBSTONES_MAX: Final = 4_096
 
 # When there are too many tombstones, the oldest 1/64 of them are dropped together, which amortizes
 # the cost of finding the oldest.
 _FORGOTTEN_SHARE: Final = 64
 
-# A chunk with more pairs is split in half, so that inserting into a chunk and copying it stay
-# cheap.
+# The maximum number of key-value pairs in a chunk. Larger chunks are split in half, so that
+# inserting into a chunk and copying a chunk stay cheap.
 _CHUNK_MAX: Final = 1_024
 
 _key_of = attrgetter("key")
@@ -64,11 +64,16 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class KeyTable:
     def __init__(self) -> None:
-        self.revision: Revision = 0  # The latest change to any key, including deletions.
-        self.forgotten: Revision = 0  # The latest deletion whose tombstone was dropped.
-        self.size = 0  # The bytes of all keys and values, plus the overhead per pair.
+        # The revision of the latest change to any key, including deletions.
+        self.revision: Revision = 0
 
-        # While a snapshot is reading this table, a chunk must be copied before it is modified.
+        # The revision of the latest deletion whose tombstone was dropped.
+        self.forgotten: Revision = 0
+
+        self.size = 0  # The total size in bytes of all keys and values, plus the overhead per pair.
+
+        # True while a snapshot is reading this table. During that time, a chunk must be copied
+        # before it is modified.
         self.is_read = False
 
         self._by_key: dict[str, Pair] = {}
@@ -82,8 +87,12 @@ class KeyTable:
         self._latest: list[Revision] = []
 
         self._held: dict[str, dict[str, None]] = {}  # The locked keys, by their lock session's id.
-        self._tombstones: dict[str, Revision] = {}  # Deleted keys and prefixes, oldest first.
-        self._tombstone_keys: list[str] = []  # Sorted, for searches by prefix.
+
+        # The tombstones of deleted keys and prefixes, oldest first.
+        self._tombstones: dict[str, Revision] = {}
+
+        # The keys of `_tombstones` in sorted order, for searches by prefix.
+        self._tombstone_keys: list[str] = []
 
     def __len__(self) -> int:
         return len(self._by_key)
@@ -134,6 +143,7 @@ class KeyTable:
         return None
 
     def held_by(self, holder: str) -> list[str]:
+        """Return the sorted keys that a lock session holds."""
         return sorted(self._held.get(holder, ()))
 
     def revision_under(self, prefix: str) -> Revision:

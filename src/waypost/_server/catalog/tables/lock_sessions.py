@@ -9,15 +9,19 @@ from waypost._base.protocol.native.commands import OpenLockSession
 from waypost._server.indexes import discard_from
 from waypost.model import Revision, ServiceName
 
-_SEPARATOR: Final = "\0"  # Between the service and the check id in the result of `bound_check`.
-_DELAYS_RETAINED_MIN: Final = 64  # Expired delays are not worth pruning from a smaller table.
+# The character between the service and the check id in the result of `bound_check`.
+_SEPARATOR: Final = "\0"
+
+# The number of stored lock delays above which expired delays are removed. A smaller table uses too
+# little memory to be worth pruning.
+_DELAYS_RETAINED_MIN: Final = 64
 
 
 class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: str
     name: str
     node: str  # The machine or agent that the client named when it opened the session.
-    ttl_ms: int  # 0 if the lock session lasts until it is closed. See `LEASE_TTLS`.
+    ttl_ms: int  # The TTL, or 0 if the lock session lasts until it is closed. See `LEASE_TTLS`.
     behavior: Literal["release", "delete"]  # What happens to the held keys when the session ends.
     lock_delay_ms: int
     node_checks: tuple[str, ...]
@@ -32,7 +36,9 @@ class LockSessionTable:
     """
 
     def __init__(self) -> None:
-        self.revision: Revision = 0  # When a lock session was last opened or closed.
+        # The revision at which a lock session was last opened or closed.
+        self.revision: Revision = 0
+
         self._by_id: dict[str, LockSession] = {}
 
         # The ids of the lock sessions that depend on a check, grouped by node.

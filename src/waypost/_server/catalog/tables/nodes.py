@@ -14,8 +14,8 @@ from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import discard_from
 from waypost.model import InstanceId, InstanceKey, Revision, ServiceName
 
-# Limits the services whose order of arrival is recorded per node. A service keeps its place after
-# its instances are gone, so the list would otherwise grow forever.
+# The maximum number of services whose order of arrival is recorded per node. A service keeps its
+# place after its instances are gone, so the list would otherwise grow forever.
 ARRIVALS_MAX: Final = 16
 
 
@@ -26,7 +26,9 @@ class Arrivals(msgspec.Struct, frozen=True, array_like=True, gc=False):
     service keeps its place until the node has no instances, so a restart does not lose it.
     """
 
-    revision: Revision = 0  # When the node got its first instance, or 0 if that was not recorded.
+    # The revision at which the node got its first instance, or 0 if that was not recorded.
+    revision: Revision = 0
+
     services: tuple[ServiceName, ...] = ()
 
 
@@ -43,15 +45,19 @@ class NodeTable:
 
     def __init__(self) -> None:
         self.entries: dict[NodeName, NodeEntry] = {}
-        self.revision: Revision = 0  # The latest change to any node entry, including removals.
+
+        # The revision of the latest change to any node entry, including removals.
+        self.revision: Revision = 0
+
         self.arrivals: dict[NodeName, Arrivals] = {}
 
         # For each node and instance id, the sorted services that have such an instance there.
         self._instances: dict[NodeName, dict[InstanceId, tuple[ServiceName, ...]]] = {}
 
+        # The names of the entries that have each node id.
         self._names_by_id: dict[str, dict[NodeName, None]] = {}
 
-        # For case-insensitive lookups: the mixed-case spellings of each lowercase name.
+        # An index for case-insensitive lookups, from a lowercase name to its mixed-case spellings.
         self._mixed_case: dict[NodeName, dict[NodeName, None]] = {}
 
     def set_entry(self, name: NodeName, entry: NodeEntry | None) -> None:
@@ -138,6 +144,7 @@ class NodeTable:
                 discard_from(self._mixed_case, folded, name)
 
     def overlaid(self) -> NodeTable:
+        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = NodeTable()
         copy.entries = overlay(self.entries)
         copy.revision = self.revision

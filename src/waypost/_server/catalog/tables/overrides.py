@@ -30,9 +30,11 @@ class Layer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An operator's values for one instance, and the provider's values below them."""
 
     values: OperatorValues
-    provided: Register | None  # What the provider last sent, or None if the instance is gone.
 
-    # The last host, so that an operator can undo a drain while the instance is gone.
+    # The instance and health that the provider last sent, or None if the instance is gone.
+    provided: Register | None
+
+    # The instance's last host, so that an operator can undo a drain while the instance is gone.
     host: str = ""
 
     removed_ms: int = 0  # The cluster time at which the instance was removed, if it is gone.

@@ -22,7 +22,7 @@ from waypost.model import InstanceKey
 # be a service name.
 Resource = tuple[str, str]
 
-NODE: Final = "\0node"  # A node's usage includes its entry and its own checks.
+NODE: Final = "\0node"  # The kind of a node, whose usage includes its entry and its own checks.
 KEY: Final = "\0key"
 SESSION: Final = "\0session"
 LOCK_SESSION: Final = "\0lock session"
@@ -70,11 +70,11 @@ class OwnerTable:
     __slots__ = ("_by_kind", "_resources", "_rule_totals", "owned", "totals")
 
     def __init__(self) -> None:
-        # The usage of each resource. Do not mutate the values, because a snapshot may be reading
-        # them.
+        # The quota usage of each resource. Do not mutate the values, because a snapshot may be
+        # reading them.
         self.owned: dict[Resource, Share] = {}
 
-        self.totals: dict[str, Share] = {}  # The usage of each identity that owns a resource.
+        self.totals: dict[str, Share] = {}  # The total usage of each identity that owns a resource.
 
         # The resources of each identity, in the same order as in `owned`.
         self._resources: dict[str, dict[Resource, None]] = {}

@@ -16,7 +16,8 @@ from waypost._server.catalog.history import Author
 from waypost._server.catalog.rows import pack
 from waypost.model import Revision, ServiceName
 
-# Limits the encoded changes. About 700 rollouts of four steps fit, or 20 of the largest rules.
+# The encoded size of the retained changes. It fits about 700 rollouts with four steps each, or 20
+# of the largest rules.
 HISTORY_BYTES_MAX: Final = 2 << 20
 
 
@@ -24,10 +25,12 @@ class RuleChange(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A change to either the routing rule or the call settings of a service."""
 
     revision: Revision
-    time_ms: int  # Unix time on the leader's clock.
+    time_ms: int  # The Unix time according to the leader's clock.
     service: ServiceName
     author: Author
-    rule: RoutingRule | None  # The new rule without its URLs and callers, or None if removed.
+
+    # The rule after the change, without its URLs and callers, or None if it was removed.
+    rule: RoutingRule | None
 
     # The new call settings, if they changed. `rule` then has no meaning.
     calls: CallSettings | None = None

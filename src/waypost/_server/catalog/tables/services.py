@@ -24,7 +24,9 @@ class ServiceEntry(Mapping[InstanceId, Record]):
     def __init__(self, name: ServiceName) -> None:
         self.name = name
         self.rows: dict[InstanceId, Row] = {}
-        self.revision: Revision = 0  # The latest change to an instance or the rule, even a removal.
+
+        # The revision of the latest change to the instances or the rule, including removals.
+        self.revision: Revision = 0
 
     def __getitem__(self, instance_id: InstanceId) -> Record:
         return unpack(self.rows[instance_id])
@@ -67,7 +69,7 @@ class ServiceTable:
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = {} if by_name is None else by_name
 
-        # The set of the instances that `Record.suspect` marks.
+        # The instances that have gone silent, which `Record.suspect` marks. Used as a set.
         self.silent: dict[InstanceKey, None] = {}
 
         self.instance_count = sum(map(len, self.by_name.values()))
@@ -82,6 +84,7 @@ class ServiceTable:
         self.author = Author()  # The author of the current write. Each write has its own object.
 
     def overlaid(self) -> ServiceTable:
+        """Return a copy-on-write view of the table for the dry run of a transaction."""
         copy = ServiceTable()
         copy.by_name = overlay(self.by_name, ServiceEntry.overlaid)
         return copy

@@ -22,19 +22,21 @@ from waypost._server.catalog.tables.copy_on_write import Capture
 from waypost._server.catalog.tables.services import ServiceTable
 from waypost.model import Attachment, InstanceId, InstanceKey, Record, ServiceName, SessionId
 
-# Starts the ids of sessions that are kept alive by renewals instead of a connection. Such a session
+# The id prefix of sessions that are kept alive by renewals instead of a connection. Such a session
 # becomes suspect if it is not renewed within its grace period, provided that the grace period is
 # shorter than the lease.
 LEASE_PREFIX = "lease:"
 
-SHARDS = 256  # With a million sessions, each shard holds about 4,000.
+# The number of shards in the session table. With a million sessions, each shard holds about 4,000
+# sessions.
+SHARDS = 256
 
 # The length that `Session.held` must exceed before its stale entries are removed. Sessions with
 # only a few instances rarely reach it, so they avoid the cost of pruning.
 HELD_ROOM_MIN = 64
 
-# Limits the interned node names and durations. Clients choose these values, so the cache could
-# otherwise grow without limit.
+# The maximum number of node names and durations to intern. Clients choose these values, so the
+# cache could otherwise grow without limit.
 _SHARED_MAX = 1_024
 
 
@@ -44,7 +46,8 @@ class Session(Struct, frozen=True, gc=False):
     id: SessionId
     node: str
 
-    # Numbers the current connection. Commands that refer to an earlier one are ignored.
+    # A number that identifies the session's current connection. Commands that refer to an earlier
+    # connection are ignored.
     attachment: Attachment
 
     ttl_ms: int

@@ -24,7 +24,7 @@ class Invite(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class AdmittedNode(msgspec.Struct, frozen=True, array_like=True, gc=False):
     name: str
-    nid: int  # 0 if the node had not generated its id yet.
+    nid: int  # The node id, or 0 if the node had not generated it yet.
     is_invited: bool
 
 
@@ -44,11 +44,17 @@ class Trust(msgspec.Struct, frozen=True, array_like=True):
     fingerprint: str = ""
 
     previous: str = ""  # The previous fingerprint while a secret rotation is in progress.
-    is_secured: bool = False  # True in "mixed" mode and False in "open". Ignored in "enforced".
-    is_reopened: bool = False  # An operator has switched a secured registry back to "open".
-    invites: dict[bytes, Invite] = {}  # By the SHA-256 hash of their token.
-    admitted: dict[bytes, AdmittedNode] = {}  # By the node's key.
-    dismissed: dict[bytes, int] = {}  # The configuration epoch of each removal, by the node's key.
+
+    # True if the security mode is "mixed", and False if it is "open". The flag is ignored in
+    # "enforced" mode.
+    is_secured: bool = False
+
+    is_reopened: bool = False  # True if an operator has switched a secured registry back to "open".
+    invites: dict[bytes, Invite] = {}  # The invites, by the SHA-256 hash of their token.
+    admitted: dict[bytes, AdmittedNode] = {}  # The admitted nodes, by key.
+
+    # A map from each removed node's key to the configuration epoch of the removal.
+    dismissed: dict[bytes, int] = {}
 
     def key_of(self, nid: int, members: Mapping[int, _Member]) -> bytes:
         """Return the key that is recorded for a node, or b"" if there is none yet."""

@@ -64,7 +64,9 @@ log = logging.getLogger("waypost.consensus.etcd")
 # uploads the whole registry state, so the members take turns to avoid duplicate uploads.
 TURN_S: Final = 2.0
 
-_POLL_S: Final = 0.01  # Short, because writes are blocked until an epoch change completes.
+# The polling interval during an epoch change. Writes are blocked until the change completes, so the
+# interval is short.
+_POLL_S: Final = 0.01
 
 # The delay between attempts to join an epoch. Retrying immediately would add load to an etcd
 # cluster that may already be overloaded.
@@ -101,10 +103,15 @@ class EtcdEpoch:
         # Expires the sessions of lost nodes. It exists only after `enter`, like `_engine`.
         self.expirer: Expirer
 
-        self.is_over = False  # Once the node has left the epoch, events from etcd are ignored.
+        # True once the node has left the epoch. Events from etcd are then ignored.
+        self.is_over = False
+
         self._core = core
         self._root = root
-        self._join_failure = ""  # The error of the latest failed attempt, or "" if none failed.
+
+        # The error of the latest failed attempt to join the epoch, or "" if there was none.
+        self._join_failure = ""
+
         self._engine: MemberEngine
         self._task: asyncio.Task[None] | None = None
 
@@ -378,7 +385,10 @@ class EtcdLogs:
 
     def __init__(self, me: Participant, access: EtcdSettings, core_settings: Settings) -> None:
         """``access`` has this node's etcd credentials, and may lack the endpoints."""
-        self.present: EtcdEpoch | None = None  # None if the current epoch does not use etcd.
+
+        # The etcd connection for the current epoch, or None if the epoch does not use etcd.
+        self.present: EtcdEpoch | None = None
+
         self._me = me
         self._access = access
         self._core_settings = core_settings

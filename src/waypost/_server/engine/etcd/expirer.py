@@ -40,12 +40,12 @@ from waypost.errors import TimedOut, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
-# The size of the new log entries at which a snapshot may be taken. A smaller log can be replayed
-# quickly, so a snapshot would not be worth the cost.
+# The minimum size of the new log entries at which a snapshot is taken. A smaller log can be
+# replayed quickly, so a snapshot would not be worth the cost.
 LOG_BYTES_MIN: Final = 16 << 20
 
-# The number of new log entries at which a snapshot may be taken. If entries are small, their size
-# alone would let too many keys accumulate in etcd.
+# The minimum number of new log entries at which a snapshot is taken. If entries are small, the size
+# threshold alone would let too many keys accumulate in etcd.
 LOG_ENTRIES_MIN: Final = 20_000
 
 # The estimated cost of replaying one log entry, in bytes of snapshot data. The snapshot size
@@ -53,14 +53,20 @@ LOG_ENTRIES_MIN: Final = 20_000
 # therefore written less often.
 _BYTES_PER_ENTRY: Final = 1024
 
-_DELETES: Final = 100  # Keys per transaction. By default, etcd allows at most 128 operations.
+# The maximum number of keys to delete in one transaction. By default, etcd allows at most 128
+# operations per transaction.
+_DELETES: Final = 100
 
 # The interval between checks for failed nodes and due snapshots. It is much shorter than a node's
 # lease (`LEASE_S`), so it adds little delay to failure detection.
 _INTERVAL_S: Final = 1.0
 
-_RETRY_NS: Final = 60_000_000_000  # After a failed snapshot. Each attempt uses up space in etcd.
-_EXPIRES_PER_BATCH: Final = 256  # Keeps each log entry far below etcd's request size limit.
+# The delay before a failed snapshot is retried. Each attempt uses up space in etcd.
+_RETRY_NS: Final = 60_000_000_000
+
+# The maximum number of session expirations per log entry. This keeps each entry far below etcd's
+# request size limit.
+_EXPIRES_PER_BATCH: Final = 256
 
 
 def is_due(snapshot: SnapshotHead | None, entries: int, size: int) -> bool:

@@ -39,15 +39,17 @@ from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._server.etcd_client.rpc import Event, KeyValue
 from waypost.errors import CorruptData
 
-# The registry state is stored in chunks that must fit within etcd's default request limit of 1.5
-# MiB.
+# The size of the chunks in which the registry state is stored. Each chunk must fit within etcd's
+# default request limit of 1.5 MiB.
 CHUNK_BYTES: Final = 1_000_000
 
-# Limits the payload of a log entry, to leave room for the rest of the transaction within that
-# limit.
+# The maximum payload size of a log entry. The limit leaves room for the rest of the transaction
+# within etcd's default request limit of 1.5 MiB.
 BATCH_BYTES_MAX: Final = 1_400_000
 
-FORMAT: Final = 2  # Version 1 of the layout belongs to builds that were never released.
+# The version of the layout. Version 1 belongs to builds that were never released.
+FORMAT: Final = 2
+
 EMPTY_LOG_VERSION: Final = 1  # The head key's version in a new log. Each entry adds 1.
 
 # The only member of an epoch that was created for diskless nodes, because an epoch needs one.
@@ -64,7 +66,9 @@ class Keys:
         self.head = base + b"/head"
         self.log = base + b"/log/"
 
-        # The range from `head` to this key includes `init` and all log entries, but no chunks.
+        # The exclusive end of the log's key range. "0" is the character that follows "/", so this
+        # key is above all keys under `log/`. The range from `head` to this key includes `init` and
+        # all log entries, but no snapshot chunks.
         self.log_end = end_of(self.log)
 
         self.seal = base + b"/seal"
@@ -118,7 +122,9 @@ class Current(msgspec.Struct, frozen=True):
     format: int
     cluster: str
     epoch: bytes
-    has_log: bool = False  # A node has created the epoch's log, so a missing log was deleted.
+
+    # True once a node has created the epoch's log. A missing log has then been deleted.
+    has_log: bool = False
 
     # The newest cluster version of the build that created the registry, until it has a log.
     initial_version: Annotated[int, since(V2)] = V1
@@ -129,8 +135,12 @@ class LiveNode(msgspec.Struct, frozen=True):
 
     nid: int
     address: str
-    key: bytes  # The hash of the public key that it presents to peers, or b"" without a secret.
-    fingerprint: str = ""  # That of the secret with which the node joined, or "" without one.
+
+    # The hash of the public key that the node presents to its peers, or b"" without a secret.
+    key: bytes
+
+    # The fingerprint of the secret with which the node joined, or "" without a secret.
+    fingerprint: str = ""
 
     # True if the node is about to revoke its lease. etcd reports that like an expiry.
     is_stopping: bool = False
@@ -140,7 +150,7 @@ class Init(msgspec.Struct, frozen=True):
     """The value of the ``init`` key, which describes an epoch's initial registry state."""
 
     format: int
-    previous_index: int = msgspec.field(name="s")  # The last entry before this epoch.
+    previous_index: int = msgspec.field(name="s")  # The index of the last entry before this epoch.
     seal_ballot: Ballot
     digest: str  # The SHA-256 of the initial state, which results from all earlier entries.
     ulid: str  # The unique id of the upload. The keys of the state chunks contain it.
@@ -148,7 +158,9 @@ class Init(msgspec.Struct, frozen=True):
     cluster_id: str  # The id of the etcd cluster. Nodes refuse a log with a different value.
     uploader: str
     chain: int = 0  # The header checksum of the entry at `previous_index`.
-    raft_term: int = 0  # A term that etcd has reached. A lower one later shows a restore.
+
+    # A Raft term that etcd has reached. A lower term later shows that etcd was restored.
+    raft_term: int = 0
 
     # A number by which etcd's Raft index has exceeded its revision, or None if none is recorded.
     # This difference normally never decreases, so a smaller one shows that etcd was restored.

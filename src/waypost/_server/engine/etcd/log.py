@@ -61,7 +61,8 @@ PROBE_S: Final = 2.0
 # first response then arrives well before the node would count as cut off.
 _PING_S: Final = 0.25
 
-# Limits the wait for pending writes, so that an unreachable etcd cannot block a shutdown.
+# How long to wait for pending writes during shutdown. The timeout prevents an unreachable etcd from
+# blocking the shutdown.
 _LEAVE_S: Final = 2.0
 
 # The timeout of an append, including its time in the queue. Appends are sent one at a time, so
@@ -142,13 +143,16 @@ class EtcdLog:
         self.client = client
         self.keys = keys
         self.base = 0  # The index just before this epoch's first entry.
-        self.position = LOG_START  # Entries have been delivered up to here.
+        self.position = LOG_START  # The position up to which entries have been delivered.
         self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
         self.entries_since_snapshot = 0
         self.is_sealed = False
         self.fresh_ns = 0  # When this node was last known to have all committed entries.
-        self._read_completed_ns = 0  # When the latest read completed. It began at `fresh_ns`.
+
+        # The time at which the latest read completed. `fresh_ns` is when that read began.
+        self._read_completed_ns = 0
+
         self._leader_seen_ns = 0  # When a ping last found that etcd has a leader.
 
         # The log's `registry_id` at the start. The id changes when an operator accepts the data of
@@ -164,7 +168,9 @@ class EtcdLog:
         # The appends whose entries have not been delivered yet, by ULID and in order.
         self._pending_appends: dict[bytes, _PendingAppend] = {}
 
-        self._unconfirmed_reads: list[int] = []  # Request ids.
+        # The request ids of the reads that etcd has not been asked to confirm yet.
+        self._unconfirmed_reads: list[int] = []
+
         self._confirmed_reads: list[_ConfirmedReads] = []
         self._read_wanted = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []

@@ -28,20 +28,25 @@ from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import Compacted, EtcdClient
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
-_PAGE: Final = 32  # Entries per request, which keeps a response to at most about 45 MB.
+# The maximum number of log entries to read per etcd request. Even if all entries have the maximum
+# size, a response is then at most about 45 MB.
+_PAGE: Final = 32
+
 NO_LOCAL_COPY: Final = 0  # The `local_version` of a node that lacks the log's initial state.
 
-# A read is retried only if etcd compacts its history during the read. Reaching this limit therefore
-# means that etcd is compacting almost continuously.
+# The maximum number of attempts to read the log. A read is retried only if etcd compacts its
+# history during the read. Reaching this limit therefore means that etcd is compacting almost
+# continuously.
 _ATTEMPTS: Final = 20
 
 
 class Position(msgspec.Struct, frozen=True, gc=False):
-    version: int  # Of the head key.
-    revision: int  # Of etcd.
+    version: int  # The version of the head key.
+    revision: int  # The revision of etcd.
 
 
-LOG_START: Final = Position(version=EMPTY_LOG_VERSION, revision=0)  # Before the first entry.
+# The position before the first entry.
+LOG_START: Final = Position(version=EMPTY_LOG_VERSION, revision=0)
 
 
 class LogContents(msgspec.Struct, frozen=True):
@@ -51,9 +56,12 @@ class LogContents(msgspec.Struct, frozen=True):
     # position or at the beginning of the log.
     snapshot: SnapshotHead | None
 
-    chunks: list[bytes]  # The encoded state to restore before applying `entries`, if any.
+    # The encoded registry state to restore before `entries` are applied. The list is empty if no
+    # state needs to be restored.
+    chunks: list[bytes]
+
     entries: list[LogEntry]
-    position: Position  # After the last entry in this result.
+    position: Position  # The log position after the last entry in this result.
 
 
 async def read(

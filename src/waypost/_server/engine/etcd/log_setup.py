@@ -73,8 +73,11 @@ class LogOpener:
     local_version: int = EMPTY_LOG_VERSION
 
     chain: int = 0  # The header checksum of the entry that precedes the log.
-    is_member: bool = False  # A member has its own copy of the data, and a diskless node has none.
-    fingerprint: str = ""  # That of the members' secret.
+
+    # True if the node has its own copy of the data, and False for a diskless node.
+    is_member: bool = False
+
+    fingerprint: str = ""  # The fingerprint of the members' secret.
 
     def __post_init__(self) -> None:
         self._keys = keys_of(self.root, self.cluster, self.epoch)

@@ -27,15 +27,17 @@ log = logging.getLogger("waypost.consensus.etcd")
 
 Guard = tuple[bytes, int]  # An etcd key and its creation revision.
 
-# Long enough for a node's lease to survive a typical etcd leader election, and short enough to
-# detect a failed node quickly.
+# The TTL of a node's etcd lease, in seconds. The TTL is long enough for the lease to survive a
+# typical etcd leader election, and short enough to detect a failed node quickly.
 LEASE_S: Final = 5
 
-# etcd delays a renewal for up to two disk syncs. With this interval, the lease survives syncs of 2
-# s.
+# The interval between lease renewals. etcd delays a renewal for up to two disk syncs. With this
+# interval, the lease survives syncs of 2 s.
 RENEW_S: Final = 0.5
 
-_RETRY_S: Final = 0.5  # Allows several retries of a failed request before the lease expires.
+# The delay before a failed etcd request is retried. The delay is short enough to allow several
+# retries before the lease expires.
+_RETRY_S: Final = 0.5
 
 # How long a node counts as missing after it has lost its lease. A missing node may still serve
 # clients, which need a few seconds to move to another node. The time must be limited, because
@@ -66,7 +68,9 @@ class NodeLeases:
         self._stopped: set[str] = set()  # The nodes in `lost_ns` that announced their shutdown.
         self._on_change = on_change
 
-        self.guard: Guard | None = None  # The expirer key, or None if this node does not hold it.
+        # The expirer key and its creation revision, or None if this node does not hold that key.
+        # The node that holds the key is responsible for expiring the sessions of failed nodes.
+        self.guard: Guard | None = None
 
     @property
     def missing(self) -> frozenset[str]:
@@ -199,6 +203,7 @@ class NodeLeases:
                 log.warning("Node %s at %s has lost its etcd lease.", name, lost.address)
 
     async def _apply_for_expirer(self) -> None:
+        """Try to become the expirer by creating the expirer key, and update ``guard``."""
         key = self._keys.expirer
         value = _expirer_value(self._node, self._lease)
         response = await self._client.txn(

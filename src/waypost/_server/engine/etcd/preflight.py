@@ -33,11 +33,12 @@ from waypost.errors import Invalid, WaypostError
 # report the configured limit.
 QUOTA_DEFAULT: Final = 2 << 30
 
-# The test transaction is as large as the largest that Waypost sends, which deletes old log entries
-# after a snapshot.
+# The number of operations in the test transaction. The number matches the largest transaction that
+# Waypost sends, which deletes old log entries after a snapshot.
 _OPERATIONS: Final = 100
 
-_TIMEOUT_S: Final = 5.0  # For each check. It matches the timeout of real writes (`WRITE_S`).
+# The timeout for each check. The value matches the timeout for real writes (`WRITE_S`).
+_TIMEOUT_S: Final = 5.0
 
 # The types of an alarm in etcd's API.
 _NO_SPACE: Final = 1

@@ -31,8 +31,8 @@ from waypost.errors import CorruptData, Invalid, TimedOut, unsupported_format
 
 log = logging.getLogger("waypost.consensus.etcd")
 
-# A setup step normally needs two attempts, one to write a key and one to read it back. The others
-# allow for timeouts.
+# The maximum number of attempts for each setup step. A step normally needs two attempts, one to
+# write a key and one to read it back. The other attempts allow for timeouts.
 ATTEMPTS: Final = 5
 
 # The start of an epoch's keys after the prefix. Other keys may belong to a nested prefix.

@@ -27,7 +27,7 @@ from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
 
-# Replaces the cluster id in the `init` key once a restore is detected.
+# The value that replaces the cluster id in the `init` key once a restore has been detected.
 _RESTORED: Final = "restored"
 
 _UNKNOWN_INDEX: Final = 0  # Stands for etcd's Raft index if this node may not read it.

@@ -45,7 +45,8 @@ WRITE_S: Final = 5.0
 
 NEVER: Final = 1 << 62  # An etcd revision that no key will ever have.
 
-# If all attempts to take over the node name conflict, another process must be using the same name.
+# The maximum number of attempts to take over the node name in etcd. If all attempts conflict,
+# another process must be using the same name.
 _TAKE_OVER_ATTEMPTS: Final = 4
 
 
@@ -91,14 +92,14 @@ class Writer:
         self._owner_created = 0
         self._owner_version = 0
 
-        self.is_reachable = True  # etcd responded to the most recent write or read.
+        self.is_reachable = True  # True if etcd responded to the most recent write or read.
         self.failure = ""  # The error of the latest request that etcd did not respond to.
         self.rejection = ""  # Why etcd rejects writes, or "" if it accepts them.
-        self._last_response = 0.0  # In the event loop's time.
+        self._last_response = 0.0  # The event loop time of etcd's latest response.
 
         self.write_s = WRITE_S
         self.transactions = 0  # The number of successful writes.
-        self.seconds = 0.0  # The total time that those writes took.
+        self.seconds = 0.0  # The total duration of the successful writes.
 
     @property
     def is_busy(self) -> bool:

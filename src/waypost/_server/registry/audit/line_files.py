@@ -31,15 +31,20 @@ _Share = tuple[bytes, bool]
 
 log = logging.getLogger("waypost.audit")
 
-# A new file is started at this size. Files are small, so that merging the two oldest ones is quick
-# and discards little of the log.
+# The file size at which a new log file is started. Files are small so that merging the two oldest
+# files is quick and discards little of the log.
 FILE_BYTES_MAX: Final = 16 << 20
 
-FILES_MAX: Final = 8  # Limits each log to about 128 MiB of disk space.
-_CHUNK_BYTES: Final = 1 << 20  # The read size for exports, which never hold a whole file in memory.
+# The number of files to retain, which limits each log to about 128 MiB of disk space.
+FILES_MAX: Final = 8
+
+# The read size for exporting a log, so that a whole file is never held in memory.
+_CHUNK_BYTES: Final = 1 << 20
+
 _BACKWARD_BYTES: Final = 16 << 10  # The read size for the newest lines: about one console page.
 
-# How much of a file's end is searched for the last complete line. No line is this long.
+# The number of bytes at the end of a file that are searched for the last complete line. The value
+# is larger than the longest possible line.
 _LAST_BYTES: Final = 8 << 20
 
 

@@ -58,10 +58,10 @@ from waypost._server.registry.audit.line_files import LineFiles, time_of
 from waypost.errors import Rejected
 from waypost.model import Revision
 
-# The word boundaries in a name like `SetHealth`.
+# Matches the boundaries between the words of a class name such as `SetHealth`.
 _WORDS: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 
-# These fields of commands contain no secrets.
+# The command fields that are written to the audit log. These fields contain no secrets.
 _LOGGED_FIELDS: Final = {
     *("service", "id", "host", "port", "node", "health", "check_id"),
     *("key", "is_prefix", "verb", "name", "grants", "is_enforced", "fingerprint", "epoch"),
@@ -69,15 +69,20 @@ _LOGGED_FIELDS: Final = {
     *("namespace", "is_drained"),
 }
 
-# These fields hold structs, which are also searched for `_LOGGED_FIELDS`.
+# The command fields that hold nested structs, which are also searched for `_LOGGED_FIELDS`.
 _NESTED_FIELDS: Final = ("register", "instance", "entry", "trust_rule")
 
-# These switches are logged even when they are off. Other empty fields are omitted.
+# The switches, which are logged even when they are turned off. Other empty fields are omitted.
 _LOGGED_IF_FALSE: Final = ("is_enforced", "is_drained")
 
 FOLDER: Final = "audit"
-_ABOUT_MAX: Final = 32  # The most subjects, such as key names, which keeps an access line short.
-_ABOUT_CHARS_MAX: Final = 200  # Subjects come from clients, so longer ones are truncated.
+
+# The maximum number of subjects, such as key names, which keeps an access line short.
+_ABOUT_MAX: Final = 32
+
+# The maximum length of a subject. Subjects come from clients, so longer ones are truncated.
+_ABOUT_CHARS_MAX: Final = 200
+
 _encode_lines = msgspec.json.Encoder().encode_lines
 
 
@@ -138,10 +143,15 @@ class AuditTrail:
         # Earlier runs of the node have recorded the entries up to this revision. A node replays its
         # log at startup, and must not record those entries again.
         self._recorded_revision: Revision = self._audit_log.last_revision_at_start
-        self._unwritten_lines: list[bytes] = []  # One chunk per log entry, until the next `tick`.
-        # Those that have not been written yet, by identity and kind of event.
+
+        # The encoded lines that wait for the next `tick`, with one chunk per log entry.
+        self._unwritten_lines: list[bytes] = []
+
+        # The access lines that have not been written yet, by identity and kind of event.
         self._access_lines: dict[tuple[str, str], _AccessLine] = {}
-        self._minute = wall_ms() // 60_000  # Each new minute writes the access lines.
+
+        # The current minute since the Unix epoch. Each new minute writes the access lines.
+        self._minute = wall_ms() // 60_000
 
     def resume(self, last: Revision) -> None:
         """Make sure that every entry after ``last``, the end of the replicated log, is recorded.

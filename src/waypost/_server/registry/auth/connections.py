@@ -106,12 +106,20 @@ class ClientInfo(Holder):
         super().__init__(connection_tracker, protocol)
         self._tracker = connection_tracker
         self.address = address
-        self.fingerprint = ""  # Identifies the cluster secret of the TLS handshake, if any.
-        self.client_id = ""  # A native client uses the same id on all of its connections.
-        self.is_exposed = is_exposed  # The connection comes from another machine without TLS.
-        self.is_relayed = False  # The client is a proxy that sends the requests of other clients.
+
+        # The fingerprint of the cluster secret that the TLS handshake has used, if any.
+        self.fingerprint = ""
+
+        self.client_id = ""  # The id that a native client uses on all of its connections.
+
+        # True if the connection comes from another machine and does not use TLS.
+        self.is_exposed = is_exposed
+
+        # Whether the client is a proxy that sends requests on behalf of other clients.
+        self.is_relayed = False
+
         self.principal: Principal | None = None
-        self.is_counted = False  # The connection counts toward the limits of a principal.
+        self.is_counted = False  # True if the connection counts toward the limits of a principal.
         # Why the client would be rejected if authentication were enforced, or "" if it would not.
         self.insecure_reason = ""
 
@@ -356,8 +364,10 @@ class ConnectionTracker(Holdings):
             self.warnings = AccessWarnings(node, self.clients)
         # Instructions for switching a client to TLS, for each protocol that has a TLS port.
         self.ways_to_tls: dict[str, str] = {}
-        # These receive the identity of each expired token that is refused.
+
+        # Callbacks that receive the identity of each expired token that is refused.
         self.on_expired_token: list[Callable[[str], None]] = []
+
         self.accounts = AccountTable(limits, self._ledger, node)
 
     @property
@@ -441,7 +451,10 @@ class AccountTable:
         self.limits = limits
         self._ledger = ledger
         self._node = node
-        self._by_identity: dict[str, Usage] = {}  # Kept between an identity's connections.
+
+        # The counters of identities, which are kept between their connections.
+        self._by_identity: dict[str, Usage] = {}
+
         # The counters from `usage_of_account`, which vanish with their last reference.
         self._in_use: WeakValueDictionary[str, Usage] = WeakValueDictionary()
 

@@ -34,7 +34,7 @@ from waypost.errors import Overloaded
 
 _CONNECTIONS: Final = "connections"
 
-# The limits of these resources apply to each tenant separately. Tenants share all other limits.
+# The resources whose limit applies to each tenant separately. Tenants share all other limits.
 _PER_TENANT: Final = (_CONNECTIONS, UNFINISHED, WATCHED)
 
 _TOKENLESS_TENANT: Final = tenant_of(account_at(""))
@@ -68,18 +68,28 @@ class Holder(ABC):
 
     def __init__(self, holdings: Holdings, protocol: str) -> None:
         self._holdings = holdings
-        self._has_left = False  # After `leave`, nothing is counted any more.
-        self._units_usage: Usage | None = None  # Counts this connection's units, if any.
-        # The usage that counts the bytes, and their number, for `UNFINISHED` and `WATCHED`.
+
+        # Whether `leave` has been called, after which nothing is counted any more.
+        self._has_left = False
+
+        # The usage that counts this connection's units, if any.
+        self._units_usage: Usage | None = None
+
+        # For `UNFINISHED` and `WATCHED`, the usage that counts this connection's bytes, and the
+        # number of those bytes.
         self._held_bytes: dict[str, tuple[Usage, int]] = {}
-        self._unread_usage: Usage | None = None  # Counts the unread responses, if any are counted.
+
+        # The usage that counts the client's unread responses, or None if none are counted.
+        self._unread_usage: Usage | None = None
+
         self.protocol = protocol
         self.transport: asyncio.BaseTransport | None = None
         # Refuses the current request, closes the connection and returns True, or returns False if
         # it cannot do that now. Only HTTP connections have such a function.
         self.try_refuse_request: Callable[[], bool] | None = None
-        # The connection has ended in a way that the client may not have noticed. The client may
-        # then still call the instances that it knows, so a drain waits for it.
+
+        # Whether the connection has ended in a way that the client may not have noticed. The client
+        # may then still call the instances that it knows, so a drain waits for it.
         self.is_dropped = False
 
     @property
@@ -292,8 +302,10 @@ class Holdings:
         self.limits = limits
         self.files = files
         self.clock = clock
-        # One for each tenant that may have unread responses. `tick` checks them.
+
+        # The `UnreadResponses` of each tenant that may have any, which `tick` checks.
         self.with_unread: set[UnreadResponses] = set()
+
         self.capacities: dict[str, int] = {}  # The connection limit of each protocol that has one.
         # The connections without a token that hold each resource, by account and resource. Each
         # inner dict is an ordered set, with the oldest connection first.

@@ -26,17 +26,20 @@ from waypost._server.registry.writes.admission import BYTES_WAITING_MAX, COMMAND
 from waypost._server.tenants import SharedLimit, describe, fair_room, tenant_of
 from waypost.errors import Overloaded
 
-USE_ANOTHER_NODE: Final = "use another node"  # The remedy for a limit that cannot be raised.
+# The remedy for a limit that an operator cannot raise.
+USE_ANOTHER_NODE: Final = "use another node"
 
-# One tenant's limits on pending writes leave most of the queue to others.
+# The maximum number of pending commands per tenant, which leaves most of the queue to others.
 _WAITING_COMMANDS_MAX: Final = COMMANDS_WAITING_MAX // 8
+
+# The maximum size of the pending commands per tenant, which leaves most of the queue to others.
 _WAITING_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
 
-# All tenants together may use this multiple of those limits. They then stay below the level at
-# which `admission` rejects everyone's requests.
+# How many times one tenant's limits on pending writes all tenants may use together. Together, they
+# then stay below the level at which `admission` rejects everyone's requests.
 _ALL_TENANTS_FACTOR: Final = 3
 
-_SECOND_NS: Final = 1_000_000_000  # The minimum length of a window.
+_SECOND_NS: Final = 1_000_000_000  # The minimum length of a window of the write rate limit.
 
 FILES: Final = "file descriptors"
 UNFINISHED: Final = "bytes of unfinished requests"
@@ -45,12 +48,13 @@ UNFINISHED: Final = "bytes of unfinished requests"
 # prevents a client from exhausting memory with slow uploads.
 UNFINISHED_BYTES_MAX: Final = 16 << 20
 
-# The names and filters of watches, subscriptions and waiting reads. `Limits.bytes` applies.
+# The resource that counts the names and filters of watches, subscriptions and waiting reads.
+# `Limits.bytes` applies to it.
 WATCHED: Final = "bytes of watches"
 
-# The total size of the keys that one tenant may lock, enough for about a thousand locks per second.
-# The catalog remembers a key for up to a minute after its lock is lost, without counting it toward
-# a quota.
+# The total size of the keys that one tenant may lock per minute. The catalog remembers a key for up
+# to a minute after its lock is lost, without counting it toward a quota. The limit allows about a
+# thousand locks per second.
 LOCKED_BYTES_PER_MINUTE: Final = 16 << 20
 
 _LOCKED: Final = "bytes of newly locked keys per minute"
@@ -84,8 +88,12 @@ class TenantState:
     def __init__(self, now_ns: int, writes: int) -> None:
         self.pending = PendingWrites()
         self.unread = UnreadResponses()
-        self.window_start_ns = now_ns  # A window is one period of the write rate limit.
-        self.writes_left = writes  # Commands in this window. A large write can make it negative.
+
+        # The start of the current period of the write rate limit, which is called a window.
+        self.window_start_ns = now_ns
+
+        # The commands that remain in this window. A large write can make the number negative.
+        self.writes_left = writes
 
 
 class Ledger:
@@ -94,9 +102,13 @@ class Ledger:
     def __init__(self, clock: Callable[[], int]) -> None:
         self.clock = clock
         self.pending = PendingWrites()
-        self.resources: dict[str, SharedLimit] = {}  # The units of each account, by resource name.
-        # A tenant's state exists while one of its accounts has a `Usage`.
+
+        # The units that each account holds, by the name of the resource.
+        self.resources: dict[str, SharedLimit] = {}
+
+        # The state of each tenant, which exists while one of its accounts has a `Usage`.
         self.tenants = WeakValueDictionary[str, TenantState]()
+
         self.locked_minute = 0  # The clock's minute for which newly locked keys are being counted.
 
 
@@ -154,7 +166,8 @@ class WriteUsage:
         self._pending_commands = 0
         self._pending_bytes = 0
         self._last_window_ns = 0  # The start of the window in which this subject last wrote.
-        # The commands that it wrote in that window. A new window starts from zero.
+
+        # The commands that this subject wrote in its last window. A new window starts from zero.
         self._written = 0
 
     def is_far_from_limits(self, commands: int, size: int) -> bool:
@@ -288,11 +301,15 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     instances: int = 10_000
     checks: int = 10_000
     bytes: int = 64 << 20
-    connections: int = 16_384  # Allows for the agents of 5,000 machines.
+
+    # The maximum number of connections, which allows for the agents of 5,000 machines.
+    connections: int = 16_384
+
     watches: int = 100_000
-    # Commands per second. The default is more than a node handles in separate requests, so it only
-    # caps bulk writes. The limit on pending commands, not this rate, keeps the write queue
-    # available to other tenants.
+
+    # The maximum number of commands per second. The default is more than a node handles in separate
+    # requests, so it only caps bulk writes. The limit on pending commands, not this rate, keeps the
+    # write queue available to other tenants.
     writes: int = 250_000
 
 

@@ -40,11 +40,14 @@ READ_KEYS: Final = -4, "read the keys under"
 WRITE_KEY: Final = -5, "write the key"
 LOCK: Final = -6, "hold the lock session"
 
-# The most services, and the most other needs, that are recorded for a client. It limits memory.
+# The number of services, and of other needs, that are recorded for a client. It limits memory.
 NEEDS_MAX: Final = 256
 
-_EARLIER_MAX: Final = 2 * NEEDS_MAX  # Older services and other needs share one table.
-_NAME_CHARS_MAX: Final = 1_024  # A read can name a service or key that cannot exist.
+# The number of older needs that are kept. Services and other needs share one table there.
+_EARLIER_MAX: Final = 2 * NEEDS_MAX
+
+# The longest name that is recorded. A read can name a service or key that cannot exist.
+_NAME_CHARS_MAX: Final = 1_024
 
 
 class Needs:

@@ -58,7 +58,8 @@ from waypost.model import ServiceName
 
 SOCKET: Final = "socket"  # The protocol of requests that arrive on the node's Unix socket.
 
-# Most principals write to only a few services. This bounds the memory of those that write to many.
+# The maximum number of cached permission checks per principal. Most clients write to only a few
+# services. The limit bounds memory use for clients that write to many services.
 _PERMISSION_CACHE_MAX: Final = 1_024
 
 # How often a write is retried because its identity has changed. Each retry adds an entry to the
@@ -130,15 +131,22 @@ class Principal:
         self._writes = writes
         self.sha256 = sha256
         self._name = name
-        self._role: Callable[[Identity], Identity] | None = None  # From `acting_as`, if any.
+
+        # The function that was passed to `acting_as`, if any.
+        self._role: Callable[[Identity], Identity] | None = None
+
         self.identity: Identity
         self.protocol = ""
         self.address = ""  # The client's host, which the audit log records with the protocol.
-        # Requests are checked against the identity's grants. This already happens in mixed mode,
-        # where tokens are still optional, so that operators notice a missing grant before they
-        # enforce authentication.
+
+        # True if requests are checked against the identity's grants. Grants are already checked in
+        # mixed mode, where tokens are still optional, so that operators notice a missing grant
+        # before they enforce authentication.
         self.is_limited = False
-        self.usage: Usage | None = None  # None if no limits apply.
+
+        # The counters that track this principal's resource usage, or None if no limits apply.
+        self.usage: Usage | None = None
+
         self.needs = Needs()
         self.last_request = LastRequest()
         self.session = ""  # The session of the client's native connection, if any.
@@ -341,12 +349,16 @@ class OperatorPrincipal(Principal):
     ) -> None:
         """Create the principal. A ``token`` is valid while one of ``keys`` verifies it."""
         self._keys = keys
-        # This operator's changes to the cluster secret that are in progress. Such a change
-        # invalidates the token, which is not rechecked meanwhile, so that the operator still
-        # receives the response.
+
+        # The number of changes to the cluster secret that this operator has in progress. Changing
+        # the secret invalidates the operator's token. The token is therefore not rechecked while
+        # this count is nonzero, so that the operator still receives the response.
         self.changes_of_secret = 0
-        # Empty if no token is required. It is invalid once the secret that signed it is replaced.
+
+        # The operator token, or an empty string if no token is required. The token becomes invalid
+        # when the cluster secret that signed it is replaced.
         self._token = token
+
         super().__init__(writes, sha256_of(token))
         self.protocol = protocol
         self.address = "" if uid == NO_USER else f"uid {uid}"
@@ -376,6 +388,7 @@ class _PrincipalWrite(msgspec.Struct):
     retries: int
 
     def completed(self, request_id: int, revision: int, outcomes: list[Outcome]) -> None:
+        """Pass the outcomes on to the submitter, or retry if the identity has changed."""
         if self.principal.usage is not None:
             self.principal.usage.writes.end(len(self.commands), self.size)
 
@@ -432,6 +445,7 @@ def identity_grants(principal: Principal | None) -> Grants:
 
 
 def identity_namespace(principal: Principal | None) -> str:
+    """Return the default namespace of a principal's identity, or "" if it has none."""
     return identity_grants(principal).namespace
 
 

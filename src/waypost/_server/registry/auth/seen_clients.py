@@ -37,18 +37,21 @@ RECENT_S: Final = 70
 # blocking query can wait.
 _BLOCKING_S: Final = 660
 
-_EXPIRE_EVERY_NS: Final = 5_000_000_000  # Each removal of old entries scans all connections.
+# How often old entries are removed. Each removal scans all connections.
+_EXPIRE_EVERY_NS: Final = 5_000_000_000
 
-# The most polling clients, so that a network scan cannot exhaust memory. Alerts depend on them, so
-# each tenant has a share.
+# The maximum number of polling clients, so that a network scan cannot exhaust memory. Alerts depend
+# on them, so each tenant has a share.
 _RECENT_MAX: Final = 8_192
 
-_SHOWN_MAX: Final = 20  # A message with more clients would be hard to read.
+# The maximum number of clients in a message, which keeps the message readable.
+_SHOWN_MAX: Final = 20
 
 # The identity, address, protocol, insecure reason and token hash of a polling client.
 _Key = tuple[str, str, str, str, bytes]
 
-_DEPARTED_MAX: Final = 1_024  # Limits the memory for the lookups of closed connections.
+# The maximum number of closed connections whose lookups are kept. It limits memory.
+_DEPARTED_MAX: Final = 1_024
 
 
 def is_dns_local_only(catalog: Catalog) -> bool:
@@ -140,9 +143,11 @@ class SeenClients:
         # time without a lookup.
         self._recent: dict[_Key, tuple[LastRequest, Principal | None]] = {}
         self._shares = SharedLimit(_RECENT_MAX)  # Divides `_recent` among the tenants.
-        # By identity. An entry lasts while a principal refers to it, such as the principal of an
-        # open request or one in `_recent`.
+
+        # The needs of each identity's HTTP requests. An entry lasts while a principal refers to it,
+        # such as the principal of an open request or one in `_recent`.
         self._http_needs: WeakValueDictionary[str, Needs] = WeakValueDictionary()
+
         self.dns = DnsNeeds(node)
         self._expired_ns = clock()
         node.on_second.append(self._expire)
@@ -314,7 +319,8 @@ class Departures:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        # The inner dicts are keyed by client id, oldest first.
+
+        # The clients by tenant and then by client id, oldest first.
         self.by_tenant: dict[str, dict[str, SeenClient]] = {}
 
     def add(self, client: ClientDescription) -> None:

@@ -16,19 +16,19 @@ import msgspec
 
 from waypost._server.tenants import SharedLimit
 
-# Above this total, stalled connections are closed. It is enough for hundreds of suspended clients,
-# which each leave about 100 KB unread.
+# The total size above which stalled connections are closed. It is enough for hundreds of suspended
+# clients, which each leave about 100 KB unread.
 STALLED_BYTES_MAX: Final = 32 << 20
 
-# Above this total, any further connection with an unread response is closed. It leaves room for two
-# responses of the maximum size.
+# The total size above which any further connection with an unread response is closed. It leaves
+# room for two responses of the maximum size.
 UNREAD_BYTES_MAX: Final = 4 * STALLED_BYTES_MAX
 
 # How long a connection may take to read its buffered data before it counts as stalled. A working
 # client reads a megabyte in less time, even on a slow link.
 STALLED_NS: Final = 2_000_000_000
 
-# A connection counts once its write buffer is larger, as in asyncio's flow control.
+# The size of the write buffer above which a connection counts, as in asyncio's flow control.
 WRITE_BUFFER_BYTES: Final = 64 << 10
 
 
@@ -50,8 +50,9 @@ class UnreadResponses:
     """The unread responses of one tenant, by connection."""
 
     def __init__(self) -> None:
-        # Those with unread data, starting with the one that fell behind first.
+        # The connections that have unread data, starting with the one that fell behind first.
         self._connections: dict[asyncio.WriteTransport, _Reader] = {}
+
         self._charges: dict[Hashable, _Charge] = {}  # The distinct unread responses.
         # The number of connections that have not read each response.
         self._reader_counts: Counter[Hashable] = Counter()

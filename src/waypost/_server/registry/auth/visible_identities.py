@@ -14,7 +14,7 @@ from waypost._server.catalog.access.grants import may_see, may_see_namespace
 from waypost._server.catalog.tables.identities import IdentityTable
 from waypost.model import namespace_of
 
-HIDDEN: Final = "?"  # Replaces a name that the principal may not see.
+HIDDEN: Final = "?"  # The text in place of a name that the principal may not see.
 
 
 class VisibleIdentities:

@@ -72,7 +72,7 @@ class NodeRegistry:
         self.unfiltered: ReadView = LocalView(node, sites, self.rollback)
 
         leases = Leases(node, self._writer, self.unfiltered)
-        self.register = leases.register  # For an instance that is permanent or has a lease.
+        self.register = leases.register  # Registers an instance that is permanent or has a lease.
         self.renew = leases.renew
         self.admin = AdminOperations(node, self.cluster_version, self.write)
 

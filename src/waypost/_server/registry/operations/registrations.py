@@ -49,9 +49,11 @@ from waypost.model._limits import NUMBER_MAX
 class Registered(msgspec.Struct, frozen=True, gc=False):
     revision: Revision
     incarnation: int
-    instance: Instance  # As submitted, with its service name in canonical form.
-    is_new: bool  # This node knew no instance with the same id before.
-    has_new_address: bool  # The instance is new, or was registered with another address.
+    instance: Instance  # The instance that was submitted, with its service name in canonical form.
+    is_new: bool  # Whether this node knew no instance with the same id before.
+
+    # Whether the instance is new, or its address differs from the one that was registered.
+    has_new_address: bool
 
 
 class Leases:

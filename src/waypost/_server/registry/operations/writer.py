@@ -46,8 +46,10 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 _LEAVING: Final = frozenset((Deregister, Detach, RemoveMachine))
 _REGISTERING: Final = frozenset((Attach, Register, RegisterChecked, PutNode, PutCheck))
 
-# A combined write must fit into an entry with others. Its cost is its commands and checks.
+# The most commands and checks in a combined write, which must fit into an entry with others.
 _COMBINED_COST_MAX: Final = COMMANDS_PER_WRITE_MAX // 4
+
+# The maximum size of a combined write, which must fit into an entry with others.
 _COMBINED_BYTES_MAX: Final = BATCH_BYTES_MAX // 4
 
 Done = asyncio.Future[Outcomes]

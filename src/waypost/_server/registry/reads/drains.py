@@ -34,8 +34,10 @@ class Confirmations(NamedTuple):
     """The responses of one node's watchers to a drain."""
 
     watchers: int
-    unseen: int  # The watchers that did not confirm in time.
-    connections: int = 0  # The connections to the instance that the watchers have reported.
+    unseen: int  # The number of watchers that did not confirm in time.
+
+    # The number of connections to the instance that the watchers have reported.
+    connections: int = 0
 
 
 class _Drain(msgspec.Struct, eq=False):
@@ -45,7 +47,7 @@ class _Drain(msgspec.Struct, eq=False):
     revision: int
     instance_id: str
     connections: int = 0  # The connections to the instance that the watchers have reported so far.
-    total: int = 0  # All watchers, including those that are no longer in `waiting`.
+    total: int = 0  # The number of watchers, including those that are no longer in `waiting`.
     waiting: set[Watcher] = msgspec.field(default_factory=set[Watcher])
     done: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 

@@ -23,10 +23,11 @@ BYTES_MAX: Final = 128 << 20
 # the longest default interval between polls, which is one minute.
 RETAINED_S: Final = 120.0
 
-_ENTRY_BYTES: Final = 400  # The approximate overhead of the objects of one key and its value.
+# The approximate memory overhead of the Python objects of one key and its value.
+_ENTRY_BYTES: Final = 400
 
 _Key = tuple[Hashable, ...]
-_Generation = dict[_Key, tuple[Any, int]]  # Each value with its size in bytes.
+_Generation = dict[_Key, tuple[Any, int]]  # The cached values by key, each with its size in bytes.
 
 
 class Encodings:

@@ -31,9 +31,11 @@ class KeyWaits:
         self._by_topic: dict[str, dict[Wake, None]] = {}
 
     def on_key(self, key: str, wake: Wake) -> Callable[[], None]:
+        """Call ``wake`` whenever a key changes. Return a function that unsubscribes."""
         return _subscribe(self._by_key, key, wake)
 
     def on_prefix(self, prefix: str, wake: Wake) -> Callable[[], None]:
+        """Call ``wake`` whenever a key under ``prefix`` changes. Return an unsubscribe function."""
         if prefix not in self._by_prefix:
             add_count(self._lengths, len(prefix), 1)
         remove = _subscribe(self._by_prefix, prefix, wake)
@@ -44,9 +46,11 @@ class KeyWaits:
         return _subscribe(self._by_topic, _LOCK_SESSIONS, wake)
 
     def on_events(self, wake: Wake) -> Callable[[], None]:
+        """Call ``wake`` for each new event. Return a function that unsubscribes."""
         return _subscribe(self._by_topic, _EVENTS, wake)
 
     def publish(self, touched: Touched) -> None:
+        """Wake the requests that are affected by an entry's changes."""
         due: dict[Wake, None] = {}
         if self._by_key:
             for key in touched.keys:

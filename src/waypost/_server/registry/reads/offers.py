@@ -21,7 +21,8 @@ from waypost._server.runtime.chunking import (
 )
 from waypost.model import Query, Record, is_pickable
 
-_AT_ONCE: Final = 200  # A step of this many candidates takes under 1 ms, even if all differ.
+# The number of candidates in one step, which takes under a millisecond even if all differ.
+_AT_ONCE: Final = 200
 
 
 def offers_for(rule: RoutingRule | None, candidates: Sequence[Candidate]) -> Steps[Offers]:

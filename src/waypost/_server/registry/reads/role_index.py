@@ -54,11 +54,16 @@ class ServiceRoles(Roles):
 
     def __init__(self, rows: list[Row], rule: RoutingRule | None, revision: Revision = 0) -> None:
         super().__init__()
-        self.known_since = revision  # The changes of roles are known from this revision on.
+        self.known_since = revision  # The revision from which the changes of roles are known.
         self._latest = revision  # The last revision that has changed the service.
         self.queue = rows  # The changed rows that have not been applied yet.
-        self._pending_rule = rule  # As of `_latest`. The inherited `rule` is as of `_applied`.
-        self.removal_positions: set[int] = set()  # The rows of `queue` that are removals.
+
+        # The routing rule as of `_latest`. The inherited `rule` is the one as of `_applied`.
+        self._pending_rule = rule
+
+        # The positions in `queue` of the rows that are removals.
+        self.removal_positions: set[int] = set()
+
         # The revision at which each group's role last changed, in ascending order.
         self.changed_at: dict[Candidate, Revision] = {}
         self._applied = _NEVER  # The revision that the roles reflect.

@@ -13,8 +13,8 @@ from weakref import WeakValueDictionary
 from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost.model import Revision
 
-# Above this total, the oldest values are dropped. The newest one is always retained, so that a
-# larger response is still built only once.
+# The total size of the cached values above which the oldest ones are dropped. The newest value is
+# always retained, so that a larger response is still built only once.
 BYTES_MAX: Final = 64 << 20
 
 # The minimum time for which a value is cached if there is room. The maximum is twice as long.
@@ -22,15 +22,17 @@ BYTES_MAX: Final = 64 << 20
 # are soon freed.
 RETAINED_S: Final = 30.0
 
-# An entry's approximate overhead, which bounds the number of empty responses.
+# The approximate memory overhead of a cache entry, which bounds the number of empty responses.
 _ENTRY_BYTES: Final = 512
 
 
 class Version(NamedTuple):
     """The data that a value is built from."""
 
-    revision: Revision  # A value that was built at this revision or later can be used.
-    state: object = None  # Any other inputs. A value can only be used if these are equal.
+    revision: Revision  # The oldest revision at which a usable value may have been built.
+
+    # Any other inputs of the value. A cached value can only be used if these are equal.
+    state: object = None
 
 
 class _Entry(NamedTuple):
@@ -55,7 +57,7 @@ class SharedResponses:
         self._waiting: dict[Hashable, list[Wakeup]] = {}
         # One lock for each lane in which a value is being built (see `get`).
         self._lanes = WeakValueDictionary[Hashable, asyncio.Lock]()
-        self._timer: asyncio.TimerHandle | None = None  # Drops the expired values.
+        self._timer: asyncio.TimerHandle | None = None  # The timer that drops the expired values.
 
     def find(self, key: Hashable, revision: Revision, state: object = None) -> Any:
         """Return the cached value if it is recent enough, or None."""

@@ -23,7 +23,9 @@ class ChangeBatch:
         self.revision = revision
         self.changes = changes  # The changes to instances. Empty if only routing rules changed.
         self.rerouted = rerouted  # The services whose rules or call settings may have changed.
-        self.encoded: dict[str, Any] = {}  # Each API stores its encoding for its other watchers.
+
+        # The encodings of the batch by API, which each API stores for its other watchers.
+        self.encoded: dict[str, Any] = {}
 
     @cached_property
     def anonymous(self) -> ChangeBatch:
@@ -62,21 +64,29 @@ class Reader(Protocol):
 
 
 class WatchOptions(msgspec.Struct, frozen=True, kw_only=True):
-    # A drain waits for the client's confirmation, not only for the delivery.
+    # Whether a drain waits for the client's confirmation, and not only for the delivery.
     confirms: bool = False
+
     # Asks the client to confirm a revision that was sent, if it confirms only on request.
     send_request: Callable[[int], None] | None = None
-    # The client may have obtained its start revision from another node of this cluster.
+
+    # Whether the client may have obtained its start revision from another node of this cluster.
     may_be_ahead: bool = False
+
     # A test for the identities that a change may name as its author, or None to name none.
     sees_by: Callable[[str], bool] | None = None
     # The services to include in snapshots when watching all services. Empty means no filter.
     only: Collection[ServiceName] = ()
-    # The reader is a cache or an index, which must receive each change without delay.
+
+    # Whether the reader is a cache or an index, which must receive each change without delay.
     is_internal: bool = False
-    holds_other_sites: bool = False  # The client's cache contains instances from remote sites.
-    # Whether the client may see a service. This is evaluated for every change, because a name such
-    # as `orders.b` can later resolve to a different service, which may be hidden from the client.
+
+    # Whether the client's cache contains instances from remote sites.
+    holds_other_sites: bool = False
+
+    # A predicate that returns True if the client may see a service. The predicate is evaluated for
+    # every change. A site-qualified name such as `orders.b` can later resolve to a different
+    # service, which the client may not be allowed to see.
     shows: Callable[[ServiceName], bool] = lambda _: True
 
 
@@ -89,25 +99,32 @@ class Watcher:
     reader: Reader
 
     _: KW_ONLY
-    # The watcher acknowledges the revisions that it has applied. Otherwise, a revision counts as
-    # applied as soon as it has been sent.
+
+    # True if the watcher acknowledges the revisions that it has applied. Otherwise a revision is
+    # considered applied as soon as it has been sent.
     confirms: bool
+
     # Asks the client to confirm a revision, or is None if the client cannot be asked.
     send_request: Callable[[int], None] | None
     # A test for the authors that the watcher may see, or None if it may see none.
     sees_by: Callable[[str], bool] | None
     # The services to include in snapshots when watching all services. Empty means no filter.
     only: Collection[str]
-    is_internal: bool  # The reader is a cache or an index in this process, not a client.
 
-    sent: int = 0  # The reader has been sent all changes up to this revision.
+    # Whether the reader is a cache or an index in this process, and not a client.
+    is_internal: bool
+
+    sent: int = 0  # The revision up to which the reader has been sent all changes.
     awaited: int = 0  # The highest revision for which a drain has waited.
     requested: int = 0  # The highest revision that the client was asked to confirm.
     seen: int = 0  # The highest confirmed revision. The client has usually applied later ones too.
 
     is_active: bool = True
-    is_lagging: bool = False  # New batches are skipped until `Watches` brings it up to date.
-    # The client has lost its connection, and may keep calling the same instances.
+
+    # Whether new batches are skipped until `Watches` brings the watcher up to date.
+    is_lagging: bool = False
+
+    # Whether the client has lost its connection, and may keep calling the same instances.
     is_dropped: bool = False
 
     def deliver(self, batch: ChangeBatch) -> None:

@@ -34,11 +34,11 @@ from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Reader, Wat
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Change, Revision, ServiceName
 
-# The history to send to a watcher in one step. This is about 1,000 changes, which the slowest API
-# decodes and encodes in about 15 ms.
+# The amount of history to send to a watcher in one step. This is about 1,000 changes, which the
+# slowest API decodes and encodes in about 15 ms.
 _REPLAYED_BYTES: Final = 128 << 10
 
-# This many missed changes are cheap to send, even if a snapshot is shorter.
+# Up to this many missed changes are cheap to send, even if a snapshot would be shorter.
 _FEW_CHANGES: Final = 64
 
 
@@ -57,11 +57,16 @@ class Watches:
         self._suspended: dict[Watcher, None] = {}
         # The watchers of clients by service name or `ALL`. The inner dicts are ordered sets.
         self._by_service: dict[str, dict[Watcher, None]] = {}
-        self._internal: dict[str, dict[Watcher, None]] = {}  # The internal ones, in the same form.
+
+        # The internal watchers by service name or `ALL`.
+        self._internal: dict[str, dict[Watcher, None]] = {}
+
         # The batches that have not been sent yet, for each service with a round in progress.
         self._next_round: dict[str, list[ChangeBatch]] = {}
         self.drains = Drains(self._by_service, run)
-        self.coalesced = 0  # How often changes were coalesced because a watcher was too slow.
+
+        # The number of times that changes were coalesced because a watcher was too slow.
+        self.coalesced = 0
 
     def __len__(self) -> int:
         return sum(map(len, (*self._by_service.values(), *self._internal.values())))

@@ -35,7 +35,8 @@ from waypost._server.catalog.tables.sessions import LEASE_PREFIX, Session
 from waypost._server.registry.sessions.port_evidence import PortEvidence, PortState
 from waypost.model import Attachment, Record, SessionId
 
-# The extra stale entries that are allowed, so that a small heap is not rebuilt frequently.
+# The number of extra stale entries that are allowed before the heap is rebuilt. This allowance
+# prevents frequent rebuilds of a small heap.
 _STALE_MAX: Final = 1_024
 
 # A scheduled check, as (due time, sequence number, session id, attachment).
@@ -95,7 +96,7 @@ class SessionConnection(Protocol):
 class SilentState(PortEvidence):
     """The grace period of a silent session, and the results of the tests of its port."""
 
-    grace_until_ns: int = 0  # The session does not end before this time.
+    grace_until_ns: int = 0  # The time before which the session does not end.
     # Called as soon as a test shows that the provider is dead.
     on_death: Callable[[], None] | None = None
 
@@ -128,7 +129,10 @@ class TrackedSession:
         self.last_contact_ns = now_ns
         self.due_ns = now_ns  # The time of the next check (see `LeaseSchedule`).
         self.connection: SessionConnection | None = None
-        self.silent: SilentState | None = None  # None while the session is not silent.
+
+        # The state of the silence, or None while the session is not silent.
+        self.silent: SilentState | None = None
+
         self.origin = ""  # The client's address, which determines the addresses that may be tested.
 
 
@@ -178,9 +182,12 @@ class LeaseSchedule:
     """
 
     def __init__(self, sessions: Mapping[SessionId, TrackedSession]) -> None:
-        self._sessions = sessions  # `TrackedSessions` keeps these current.
+        self._sessions = sessions  # The node's sessions, which `TrackedSessions` keeps current.
         self._heap: list[_Entry] = []
-        self._sequence = 0  # Counts the entries, to order those with the same due time.
+
+        # The number of entries so far, which orders the entries that have the same due time.
+        self._sequence = 0
+
         # Receives `next_due_ns` whenever a new entry is the earliest one.
         self.on_due: Callable[[int], None] = lambda _: None
 

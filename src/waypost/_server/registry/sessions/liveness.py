@@ -32,7 +32,8 @@ from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
 from waypost.model import Attachment, SessionId
 
-_REDIRECT_INTERVAL_NS: Final = 2_000_000_000  # Gives the clients time to reconnect.
+# The time between two redirects, which lets the clients reconnect.
+_REDIRECT_INTERVAL_NS: Final = 2_000_000_000
 
 # The additional wait before the first redirect. After a power failure, all nodes start at the same
 # time. Redirecting clients is then pointless, because the other nodes are not ready either.
@@ -81,13 +82,14 @@ class Liveness:
         self._serving_since_ns = clock()  # When the node started or last regained its quorum.
         self.sessions = TrackedSessions(self._propose, self.build_report)
         self._reconciler = Reconciler(name, self.sessions)
-        self.evicted_count = 0  # The instances that this node has evicted.
+        self.evicted_count = 0  # The number of instances that this node has evicted.
 
         nodes = NodeSessions(self._node_names, self._sessions_of, self._count_of, last_contact_ns)
         self._lost_nodes = LostNodes(name, nodes, self._propose, self.build_report)
 
-        # `tick` has seen a loss of the quorum that `end_outage` has not yet ended.
+        # Whether `tick` has seen a loss of the quorum that `end_outage` has not yet ended.
         self._was_cut_off = False
+
         self._move_clients = move_clients
         # The earliest time at which the node redirects its clients, if it has no quorum.
         self._next_redirect_ns = clock() + _STARTUP_DELAY_NS + _REDIRECT_INTERVAL_NS
@@ -215,6 +217,7 @@ class Liveness:
             self._writes.own.offer([command], _Proposal(self, command))
 
     def on_committed(self, command: Command, outcome: Outcome) -> None:
+        """Handle the successful commit of a command that this node proposed."""
         self._pending.discard(_key_of(command))
         if isinstance(command, Expire):
             self.sessions.untrack_expired(command.session, command.attachment)
@@ -258,7 +261,8 @@ class TokenExpiry:
         self._propose = propose
         self._purged_ns = 0  # When this node last proposed to purge revoked identities.
         self._expired_ns = 0  # When `_expire_credentials` last found something due.
-        # Until then, workloads may renew the tokens that expired during an outage.
+
+        # The time until which workloads may renew the tokens that expired during an outage.
         self._renewals_until_ns = 0
 
     def extend_renewals(self, now_ns: int) -> None:

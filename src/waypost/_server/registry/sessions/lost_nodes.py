@@ -26,8 +26,8 @@ LOOK_NS: Final = 125_000_000
 # leader does not do it on every check.
 LIST_AGAIN_NS: Final = 5_000_000_000
 
-# The most sessions of one node that are reported or expired in a single check, so that the
-# expirations do not flood the write queue.
+# The maximum number of sessions of one node that are reported or expired in a single check. The
+# limit prevents the expirations from flooding the write queue.
 STEPS_AT_ONCE_MAX: Final = 1_000
 
 # The time without contact after which the leader starts checking a node's sessions. It equals the
@@ -38,7 +38,9 @@ SILENT_NS: Final = 500_000_000
 # clients do not have to wait for each other.
 MOVED_MIN: Final = 50
 
-MOVING_NS: Final = 3_000_000_000  # A client whose handshake timed out retries within this time.
+# How long the leases of an unreachable node pause. A client whose handshake has timed out retries
+# within this time.
+MOVING_NS: Final = 3_000_000_000
 
 # The longest total pause of an unreachable node's leases, enough for the handshakes of a full node.
 # Without a limit, a client that ends 10,000 sessions in small groups could keep the dead providers
@@ -84,7 +86,9 @@ class _Migration:
     __slots__ = ("_looked_ns", "_paused_until_ns", "expected", "paused_ns")
 
     def __init__(self, count: int, now_ns: int) -> None:
-        self.expected = count  # The sessions on the node if none had moved since the last pause.
+        # The number of sessions on the node if none had moved since the last pause.
+        self.expected = count
+
         self.paused_ns = 0  # The total time for which the node's leases have been paused.
         self._looked_ns = now_ns
         self._paused_until_ns = now_ns

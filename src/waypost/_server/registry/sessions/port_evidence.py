@@ -25,9 +25,11 @@ PortState = Literal["open", "closed", "unknown"]
 class PortEvidence(msgspec.Struct):
     """The results of the tests during one silence."""
 
-    may_be_filtered: bool  # A refusal may come from a firewall. Loopback is assumed to have none.
-    has_refused: bool = False  # There was a refusal that may have come from a firewall.
-    opened_ns: int | None = None  # Since when a port that has refused has been open.
+    # Whether a refusal may come from a firewall. Loopback is assumed to have none.
+    may_be_filtered: bool
+
+    has_refused: bool = False  # Whether there was a refusal that may have come from a firewall.
+    opened_ns: int | None = None  # The time since which a port that has refused has been open.
     is_dead: bool = False
 
     def shows_death(self, host: str, state: PortState, now_ns: int) -> bool:

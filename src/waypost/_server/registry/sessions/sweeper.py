@@ -26,7 +26,8 @@ from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost.model import NO_PORT, InstanceId, InstanceKey, Record, Revision, ServiceName, Silence
 
-_RETURN_MS: Final = 2_000  # After an outage, all nodes begin their leases again within this time.
+# The time within which all nodes begin their leases again after an outage.
+_RETURN_MS: Final = 2_000
 
 _Address = tuple[str, int]
 
@@ -37,8 +38,11 @@ _INTERVAL_MS: Final = 200
 # The longer pause after a pass that has proposed evictions, so that they can be committed.
 _RETRY_MS: Final = 1_000
 
-_BYTES_PER_TICK: Final = 64 << 10  # Reading this much of the records takes a few milliseconds.
-_EVICTIONS_PER_WRITE: Final = 256  # Keeps log entries small.
+# The size of the records that one tick reads, which takes a few milliseconds.
+_BYTES_PER_TICK: Final = 64 << 10
+
+# The maximum number of evictions in one command, which keeps log entries small.
+_EVICTIONS_PER_WRITE: Final = 256
 
 # How long after a start the node may still restart stored leases, which counts as hearing them.
 _INHERITED_HEARD_MS: Final = 3_000
@@ -52,7 +56,7 @@ class Sweeper:
         self._hold_ms = hold_ms
         # The running pass, which yields the size of each record that it reads.
         self._pass: Iterator[int] | None = None
-        self._due_at_ms = 0  # No new pass begins before this cluster time.
+        self._due_at_ms = 0  # The cluster time before which no new pass begins.
         self._address_reuse = AddressReuse()
         self._inherited: frozenset[InstanceKey] = frozenset()
         self._inherited_at_ms = 0
@@ -171,7 +175,7 @@ class AddressReuse:
     def __init__(self) -> None:
         # The latest registration at each silent instance's address, or None if none was found.
         self._latest: dict[_Address, _Registration | None] = {}
-        self._searched_until: Revision = 0  # `_latest` covers the history up to here.
+        self._searched_until: Revision = 0  # The revision up to which `_latest` covers the history.
 
     def clear(self) -> None:
         self._latest = {}

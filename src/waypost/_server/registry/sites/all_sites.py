@@ -30,7 +30,8 @@ from waypost._server.registry.sites.site import Site
 from waypost.errors import Invalid
 from waypost.model import Change, Health, InstanceId, Record, Revision, ServiceName
 
-# Bounds memory. Each combination of sites that a client requests needs its own view and caches.
+# The maximum number of merged views. Each combination of sites that a client requests needs a
+# separate view and caches, so the limit bounds memory use.
 _COMBINATIONS_MAX: Final = 64
 
 
@@ -209,11 +210,13 @@ class Sites:
         self._merged: dict[frozenset[str], MergedSites] = {}
         # Resolves a service name across sites, without checking permissions.
         self.find = self.merged().lookups.find
-        # These receive the names of the services whose instances may have changed at any site.
+
+        # Callbacks that receive the service names whose instances may have changed at any site.
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
+
         for site in self.others.values():
             site.on_change.append(partial(self.changed, site.name))
-        self._revision = node.revision  # As of the last call of `_changed_here`.
+        self._revision = node.revision  # The revision of the last call to `_changed_here`.
         node.observers.on_services_changed.append(self._changed_here)
         node.problems.add(self._problems)
 

@@ -60,18 +60,23 @@ _HEALTHY, _SUSPECT, _UNKNOWN_HEALTH = range(3)
 
 BEST: Final[Rank] = (_VERSION_INTENDED, _HEALTHY)
 
-_SERVED_MAX: Final = 10_000  # Keeps `Lookups._served` below a few MiB.
+_SERVED_MAX: Final = 10_000  # The limit for `Lookups._served`, which keeps it below a few MiB.
 
 
 class Lookup(msgspec.Struct, frozen=True):
-    service: ServiceName  # Without a site suffix.
+    service: ServiceName  # The service name without a site suffix.
     instances: ServiceEntry | None
     sites: Sequence[Site]  # The other sites that the result depends on.
-    includes_here: bool  # The result depends on the local site.
-    is_plain: bool  # The result contains only local data, and is unaffected by remote sites.
-    version: int  # Increases with each change. Values from different nodes are not comparable.
+    includes_here: bool  # Whether the result depends on the local site.
+    is_plain: bool  # True if the result contains only local data and is unaffected by remote sites.
+
+    # A counter that increases with each change. Values from different nodes are not comparable.
+    version: int
+
     rule: RoutingRule | None = None  # The rule that applies to `instances`.
-    weights: Weights = {}  # These replace the weights of `instances` if the sites' rules differ.
+
+    # The weights that `instances` have instead of their own, because the sites' rules differ.
+    weights: Weights = {}
 
 
 class Lookups:

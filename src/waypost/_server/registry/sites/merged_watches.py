@@ -42,8 +42,12 @@ class MergedWatches:
         self._by_name: dict[ServiceName, dict[_MergingReader, None]] = {}
         # The readers that may need a snapshot, which a delivery round sends.
         self._outdated: set[_MergingReader] = set()
-        self._round: asyncio.Handle | None = None  # The one that is scheduled or running, if any.
-        self._paused_until = 0.0  # No round starts before this event loop time.
+
+        # The handle of the round that is scheduled or running, if any.
+        self._round: asyncio.Handle | None = None
+
+        # The event loop's time before which the next round does not start.
+        self._paused_until = 0.0
 
     def begin(
         self,
@@ -140,9 +144,11 @@ class _MergingReader:
         # batch, and the others follow.
         self.has_begun = False
         self.send_bookmark = reader.send_bookmark
-        # Even a resuming client needs a snapshot, because its revision reflects only changes at the
-        # local site.
+
+        # True until the first snapshot is sent. A resuming client needs a snapshot, because its
+        # revision reflects only changes at the local site.
         self.awaits_first_snapshot = True
+
         # The result of `_non_local_versions` when the last snapshot was sent.
         self._sent_versions: dict[ServiceName, int] = {}
 

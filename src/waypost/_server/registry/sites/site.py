@@ -27,8 +27,12 @@ from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import TooStale
 from waypost.model import SITE_KEY, ChangeKind, InstanceId, Record, Revision, ServiceName
 
-Updates = dict[ServiceName, dict[InstanceId, Row | None]]  # None removes the instance.
-Rules = Mapping[ServiceName, RoutingRule | None]  # None removes the rule.
+# New rows by service and instance id. None removes the instance.
+Updates = dict[ServiceName, dict[InstanceId, Row | None]]
+
+# New routing rules by service. None removes the rule.
+Rules = Mapping[ServiceName, RoutingRule | None]
+
 _NOBODY: Final = Author()
 
 # How long after its start a node waits for the first copy of a remote site. Meanwhile, a name
@@ -56,11 +60,14 @@ class Site:
         self.revision: Revision = 0
         # The monotonic time at which the replica was last known to be up to date.
         self.current_at_s = 0.0
-        # The Unix time at which the replica was last up to date, or 0 while it is connected.
+
+        # The Unix time at which the replica was last up to date, or 0 while the site is connected.
         self.as_of_ms = 0
+
         # Why the remote site is disconnected, or "" while it is connected.
         self.unready_reason = "The link has not connected yet."
-        # These receive the names of the services whose instances may have changed.
+
+        # Callbacks that receive the names of the services whose instances may have changed.
         self.on_change: list[Callable[[Collection[ServiceName]], None]] = []
 
     def notify(self, changed: Collection[ServiceName]) -> None:

@@ -294,10 +294,12 @@ class FilteredCatalog:
         self._shows_all = may_request(identity, wire.WATCH)
         # Whether the identity may see every service of its own namespace.
         self._shows_own_namespace = may_see_namespace(identity.grants, identity.grants.namespace)
-        # Whether it may see every service without a namespace (no "/" in its name).
+
+        # Whether the identity may see every service without a namespace (no "/" in its name).
         self._shows_root_namespace = may_see_namespace(identity.grants, "")
-        # The last name that passed the permission check. One request checks the same service
-        # several times, and matching grants is expensive.
+
+        # The last service name that passed the permission check. The name is cached because one
+        # request checks the same service several times, and matching grants is expensive.
         self._last_shown: ServiceName | None = None
 
     @property

@@ -17,10 +17,11 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import InstanceKey, Record
 
-# The extra stale entries that are allowed, so that a small index is not rebuilt frequently.
+# The number of extra stale entries that are allowed before the index is rebuilt. This allowance
+# prevents frequent rebuilds of a small index.
 _SPARE: Final = 1_024
 
-# A synchronous lookup indexes up to this many instances itself, which takes about 10 ms.
+# The number of instances that a synchronous lookup indexes itself, which takes about 10 ms.
 _INDEXED_AT_ONCE: Final = 2_000
 
 
@@ -79,8 +80,13 @@ class InstanceIndex[Value: Hashable]:
         """Create an empty index. ``values_of`` returns the values to index an instance under."""
         self._reads = reads
         self._values_of = values_of
-        self._stop_watch: Callable[[], None] | None = None  # None while the catalog is not watched.
-        self._generation = 0  # Counts the resets, so that code that pauses can notice one.
+
+        # Ends the watch, or is None while the index does not watch the catalog.
+        self._stop_watch: Callable[[], None] | None = None
+
+        # The number of resets. Code that pauses compares it, to notice a reset in the pause.
+        self._generation = 0
+
         self._reset()
 
     def _reset(self) -> None:
@@ -156,7 +162,7 @@ class InstanceIndex[Value: Hashable]:
 
     # The ``Reader`` protocol, through which the watch sends the catalog's changes to this index
 
-    is_slow = False  # The index has no buffer that could fill up.
+    is_slow = False  # The index is never slow, because it has no buffer that could fill up.
 
     def send_snapshot(self, revision: int, records: Records) -> None:  # noqa: ARG002
         self._reset()

@@ -30,8 +30,8 @@ from waypost.model import InstanceId, Query, Record, Revision, ServiceName, Sour
 # because replication usually takes only milliseconds.
 WAIT_STEP_S: Final = 0.01
 
-# After this many polls, the read fails, and the client should try another node. A healthy follower
-# catches up in far fewer.
+# The number of times a read polls for a minimum revision before it fails. A healthy follower
+# catches up in far fewer polls. If this node does not catch up, the client should try another node.
 WAIT_STEPS: Final = 20
 
 

@@ -21,7 +21,8 @@ from waypost._server.registry.views.interface import ReadView
 # The limit on a node's event streams. Each tenant has a share (see `tenants`).
 FEEDS_MAX: Final = 1024
 
-# Delivery to a stream pauses at this many buffered changes, which bounds its memory.
+# The number of buffered changes at which delivery to a stream is paused. The limit bounds the
+# memory use of each stream.
 _PENDING_CHANGES_MAX: Final = 256
 
 
@@ -33,7 +34,7 @@ class FeedSnapshot(msgspec.Struct, frozen=True):
     remote: dict[str, RoutingRule | None]
 
 
-# An int is the current revision, if nothing has changed.
+# An item in a feed: a snapshot, a batch of changes, or the current revision if nothing changed.
 FeedItem = FeedSnapshot | ChangeBatch | int
 
 
@@ -46,8 +47,10 @@ class Feed:
 
     def __init__(self, reads: ReadView, service: str, since: int, options: WatchOptions) -> None:
         self._reads = reads
-        # The watch selects its services by name, instead of covering all of them.
+
+        # Whether the watch selects its services by name, instead of covering all of them.
         self._is_named = bool(service or options.only)
+
         self._pending: list[FeedItem] = []
         self._pending_changes = 0
         self._wake = asyncio.Event()

@@ -26,7 +26,7 @@ from waypost.model import Query, Revision, ServiceName, Source
 lazy from waypost._server.registry.sites.all_sites import MergedSites, Sites
 lazy from waypost._server.registry.sites.site import Site
 
-# A rollback is reported for long enough that an alert reaches an operator.
+# How long a rollback is reported, which is long enough for an alert to reach an operator.
 REPORTED_NS: Final = 15 * 60 * 1_000_000_000
 
 
@@ -86,7 +86,10 @@ class LocalView(ReadView):
         # The cached header of the last `Resolved` message, as (revision, age, encoded bytes). The
         # initial revision -1 matches no real one.
         self._head: tuple[Revision, int, bytes] = (-1, 0, b"")
-        self._local = self  # All views use the `_at_site` and `_across` caches of the local one.
+
+        # The view of the local site. All views use its `_at_site` and `_across` caches.
+        self._local = self
+
         self._at_site: dict[str, ReadView] = {}  # The views of remote sites, by name.
         # The merged views, by the set of sites that they always include.
         self._across: dict[frozenset[str], ReadView] = {}

@@ -15,26 +15,29 @@ from typing import Final, Literal
 from waypost._server.tenants import SharedLimit, describe
 from waypost.errors import Overloaded
 
-# Large enough for a burst of registrations, and small enough to keep the queueing delay short.
+# The maximum number of pending commands. The limit is large enough for a burst of registrations,
+# and small enough to keep the queueing delay short.
 COMMANDS_WAITING_MAX: Final = 65_536
 
-BYTES_WAITING_MAX: Final = 64 << 20  # Bounds the write queue's memory.
+# The maximum total size of pending commands, which bounds the write queue's memory.
+BYTES_WAITING_MAX: Final = 64 << 20
 
 # The limit on pending results of health checks, which is 8 MiB. Results alone thus stay well below
 # the half of the queue at which the first requests are rejected.
 RESULT_BYTES_MAX: Final = BYTES_WAITING_MAX // 8
 
-# A result counts at least 1 KiB. At most 8,192 results therefore fit in `RESULT_BYTES_MAX`, an
-# eighth of `COMMANDS_WAITING_MAX`.
+# The minimum size that a result counts, which is 1 KiB. At most 8,192 results therefore fit in
+# `RESULT_BYTES_MAX`, an eighth of `COMMANDS_WAITING_MAX`.
 _RESULT_BYTES_MIN: Final = BYTES_WAITING_MAX // COMMANDS_WAITING_MAX
 
-# A second backup can start before the first has finished. Each one uses additional memory.
+# The maximum number of concurrent backups. The value lets a second backup start before the first
+# has finished. It is no higher because each backup uses additional memory.
 BACKUPS_MAX: Final = 2
 
 Kind = Literal["deregister", "register", "watch", "list"]
 
 # The queue utilization at which each kind of request is rejected. Deregistrations are rejected
-# last, because consumers keep sending traffic to a stopped instance if one fails.
+# last. If a deregistration fails, consumers keep sending traffic to a stopped instance.
 _SHARE: Final[dict[Kind, float]] = {
     "deregister": 1.0,
     "register": 0.8,
@@ -51,7 +54,9 @@ class Admission:
             kind: (int(commands_max * share), int(bytes_max * share))
             for kind, share in _SHARE.items()
         }
-        self.shed: dict[Kind, int] = dict.fromkeys(_SHARE, 0)  # Counts the rejected requests.
+
+        # The number of rejected requests of each kind.
+        self.shed: dict[Kind, int] = dict.fromkeys(_SHARE, 0)
 
     def admit(self, kind: Kind, commands: int, size: int, requests: int = 1) -> None:
         """Raise ``Overloaded`` if the pending commands or bytes exceed the limit for ``kind``.

@@ -72,7 +72,10 @@ class ClusterClock:
 
     def __init__(self, wall_ms: Callable[[], int]) -> None:
         self._read_wall_ms = wall_ms
-        self._time: ClusterTime | None = None  # None until `stamp` or `follow` has started it.
+
+        # The running time, or None until `stamp` or `follow` has started it.
+        self._time: ClusterTime | None = None
+
         # When `mark_time_entry_if_due` last returned True.
         self._last_time_entry = _Moment(cluster_ms=0, wall_ms=0)
 

@@ -38,21 +38,25 @@ from waypost.errors import ERRORS_BY_CODE, TimedOut, Unavailable, WaypostError
 # overall write timeout.
 HOLD_NS: Final = 3_000_000_000
 
-# Without the leader's response in this time, a request counts as lost. A commit in a healthy
-# cluster takes much less.
+# How long to wait for the leader's response before the request is considered lost. A commit in a
+# healthy cluster takes much less time.
 RESPONSE_TIMEOUT_NS: Final = 2_000_000_000
 
-# A longer gap between two ticks is a stall of this node's event loop. The node cannot read
-# responses during a stall, so it does not count toward timeouts. Three times the tick interval is
-# well above normal jitter.
+# The gap between two ticks above which this node's event loop is considered stalled. The node
+# cannot read responses during a stall, so the stall does not count toward timeouts. The value is
+# three times the tick interval, which is well above normal jitter.
 STALL_NS: Final = 750_000_000
 
-# The most `Forward` frames that may await the leader's response. Each has at most `PART_BYTES_MAX`
-# bytes, so one follower can fill at most half of the leader's queue for forwarded writes.
+# The maximum number of `Forward` frames that may be waiting for the leader's response. Each frame
+# has at most `PART_BYTES_MAX` bytes, so one follower can fill at most half of the leader's queue
+# for forwarded writes.
 UNDER_WAY_MAX: Final = 16
 
-PARTS_MAX: Final = 2_048  # Decoding a frame with more writes could stall the leader.
-PART_BYTES_MAX: Final = 1 << 20  # The payload of a frame has the same limit as a log entry.
+# The maximum number of writes per frame. Decoding a larger frame could stall the leader.
+PARTS_MAX: Final = 2_048
+
+# The maximum payload size of a frame. The value equals the size limit of one log entry.
+PART_BYTES_MAX: Final = 1 << 20
 
 # Sends a frame, given the node id, the kind and the body. Returns False if it was not sent.
 Send = Callable[[int, int, bytes], bool]
@@ -67,7 +71,7 @@ class _Sent(msgspec.Struct, eq=False):
 
     leader: int
     proposal: Proposal
-    since_ns: int  # Since when the writes have waited for a leader. A retry keeps it.
+    since_ns: int  # The time from which the writes have waited for a leader, which a retry keeps.
     sent_ns: int
 
 
@@ -85,8 +89,13 @@ class Forwarding:
         self.send = send
         self._clock = clock
         self._open = Proposal()
-        self._open_since_ns = 0  # Since when the writes in `_open` have waited (see `HOLD_NS`).
-        self._sent: dict[int, _Sent] = {}  # Awaiting the leader's response, by request id.
+
+        # The time from which the writes in `_open` have waited. `HOLD_NS` counts from it.
+        self._open_since_ns = 0
+
+        # The batches that await the leader's response, by request id.
+        self._sent: dict[int, _Sent] = {}
+
         # A heap of the batches that this node has yet to apply, lowest log index first.
         self._committed: list[_Committed] = []
         # The deduplication ids of queued writes that a previous leader may already have committed.
@@ -94,7 +103,10 @@ class Forwarding:
         # Seed the counter from the clock, so that request ids are not reused after a restart. The
         # leader may still respond to writes that this node forwarded before it restarted.
         self._last_request_id = clock()
-        self._ticked_ns = clock()  # A long gap until the next `tick` shows a stall.
+
+        # The time of the last `tick`. A long gap until the next one shows a stall.
+        self._ticked_ns = clock()
+
         self.waiting_commands = 0
         self.waiting_bytes = 0
 

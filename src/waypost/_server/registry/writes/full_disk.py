@@ -88,7 +88,7 @@ _USABLE: Final = ("passing", "warning")
 # of its sync each fill up a sector of 512 bytes.
 ENTRY_BYTES: Final = 1_536
 
-WRITE_BYTES: Final = 32  # For the sequence number and the headers of one write.
+WRITE_BYTES: Final = 32  # The space for the sequence number and the headers of one write.
 
 # A write requires `free >= 2 * spent`, so one tenant cannot use up the space of the others.
 _WRITE_FACTOR: Final = 2
@@ -221,9 +221,13 @@ class Reserve:
     """Divides the reserve among tenants, from the time at which the disk became full."""
 
     def __init__(self, has_room: Callable[[int], bool]) -> None:
-        self._has_room = has_room  # Returns whether the log still has that many bytes free.
-        self._spent: Counter[_Budget] = Counter()  # In bytes, since the disk became full.
-        # The part that the latest batch has added.
+        # Returns whether the log still has the given number of bytes free.
+        self._has_room = has_room
+
+        # The bytes that each budget has used since the disk became full.
+        self._spent: Counter[_Budget] = Counter()
+
+        # The part of `_spent` that the latest batch has added.
         self._spent_on_batch: Counter[_Budget] = Counter()
 
     def refund(self) -> None:

@@ -40,10 +40,10 @@ GATHER_S: Final = 0.05
 # The delay before rejected writes are retried. It avoids a busy loop, and adds little latency.
 RETRY_S: Final = 0.005
 
-_NO_LEADER: Final = 0  # Nothing is forwarded to this node id.
+_NO_LEADER: Final = 0  # The node id that stands for no leader. Nothing is forwarded to it.
 
-# With a larger queue, the leader rejects forwarded writes. This is half of the limit for all
-# pending writes, which leaves room for clients that are connected directly to the leader.
+# The queue size above which the leader rejects forwarded writes. The value is half of the limit for
+# all pending writes, which leaves room for clients that are connected directly to the leader.
 FORWARDED_BYTES_MAX: Final = 32 << 20
 
 
@@ -71,24 +71,40 @@ class WriteQueue:
     ) -> None:
         self.forwarding = Forwarding(send, clock)
         self.own = OwnWrites(self.offer)
-        self.failure: WaypostError | None = None  # Once set, all further writes fail with it.
-        # The log's remaining space, only while the disk is full.
+
+        # The error that all further writes fail with, or None while the node accepts writes.
+        self.failure: WaypostError | None = None
+
+        # The remaining space of the log while the disk is full, and None otherwise.
         self.reserve: Reserve | None = None
+
         # The names of the writes that the option --shut-out refuses (see `names_of`).
         self.shut_out: tuple[str, ...] = ()
-        self.can_append = False  # This node appends to the log itself, as the leader or with etcd.
-        self.leader_nid = _NO_LEADER  # There is no leader during an election, and never with etcd.
+
+        # Whether this node appends to the log itself, as the leader or because etcd is used.
+        self.can_append = False
+
+        # The leader's node id. There is no leader during an election, and never with etcd.
+        self.leader_nid = _NO_LEADER
 
         self._replica = replica
         self._clock = clock
         self._wall_ms = wall_ms
-        self._log: OrderedLog | None = None  # None until the first call of `on_log_changed`.
+
+        # The replicated log, or None until the first call of `on_log_changed`.
+        self._log: OrderedLog | None = None
+
         self.cluster_clock = ClusterClock(wall_ms)
 
-        self._is_flush_due = False  # A call of `flush` is scheduled.
-        self._is_retry_due = False  # A call of `_retry` is scheduled.
-        self._is_crowded = False  # Gathering begins after the next flush that empties the queue.
-        self._is_gathering = False  # Flushes are postponed, so more sessions can join the batch.
+        self._is_flush_due = False  # Whether a call of `flush` is already scheduled.
+        self._is_retry_due = False  # Whether a call of `_retry` is already scheduled.
+
+        # Whether gathering begins after the next flush that empties the queue.
+        self._is_crowded = False
+
+        # Whether flushes are postponed so that more sessions can join the open batch.
+        self._is_gathering = False
+
         self._gathering_timer: Timer | None = None
         self._latest_session = ""
         # True while `gather` runs its callback, whose writes need no immediate flush.

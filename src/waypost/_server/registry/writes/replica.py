@@ -145,7 +145,10 @@ class Replica:
     def __init__(self, catalog: Catalog, on_bug: OnBug = _reraise) -> None:
         self.catalog = catalog
         self._on_bug = on_bug
-        self.waiting_commands = 0  # Admission control uses this count to detect overload.
+
+        # The number of pending commands. Admission control uses this count to detect overload.
+        self.waiting_commands = 0
+
         self.waiting_bytes = 0
         self._open = Proposal()
         # The batches that await their commit, by batch id, each with its decoded log entry.

@@ -16,7 +16,8 @@ from waypost._base.protocol.native.commands import Outcome
 from waypost._base.protocol.native.provider_wire import Outcomes
 from waypost.errors import TimedOut, WaypostError
 
-# Allows time to wait for a leader, and to forward the write to it once.
+# The overall timeout for a write. The value allows time to wait for a leader and to forward the
+# write to that leader once.
 WRITE_TIMEOUT_S: Final = 5.0
 
 # A future, and the number of consecutive commands of a write whose outcomes it receives.
@@ -26,8 +27,8 @@ Waiter = tuple["asyncio.Future[Outcomes]", int]
 # row. Its timeout then suffices for syncs of 2 s.
 SLOWDOWN: Final = 5
 
-# After this time without progress, the log's disks count as hung rather than slow, and writes fail
-# after their normal timeouts.
+# How long the log may make no progress before its disks count as hung rather than slow. From then
+# on, writes fail after their normal timeouts.
 HUNG_NS: Final = 10_000_000_000
 
 
