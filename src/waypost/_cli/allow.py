@@ -142,10 +142,10 @@ _token_options = with_options(
 class _Token(msgspec.Struct, frozen=True):
     """A token, and how the user wants to receive it."""
 
-    text: str = ""  # Empty for a special identity, such as "anyone".
-    is_generated: bool = False  # Otherwise, the user has passed it with --token-file.
-    file: Path | None = None  # From --output.
-    is_bare: bool = False  # From --token-only.
+    text: str = ""  # The token itself, or "" for a special identity such as "anyone".
+    is_generated: bool = False  # False if the user has passed the token with `--token-file`.
+    file: Path | None = None  # The value of `--output`.
+    is_bare: bool = False  # Whether the user has given `--token-only`.
 
     def __repr__(self) -> str:
         return "_Token(...)"  # The text is a secret.

@@ -50,7 +50,7 @@ from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
 
-# By a line's first character: added, removed or changed.
+# The color of a line of changes, by its first character: added, removed or changed.
 _COLORS: Final = {"+": "green", "-": "red", "~": "yellow"}
 
 _file_options = with_options(

@@ -22,7 +22,9 @@ from waypost._cli import exits, output
 from waypost._cli.machine_options import as_machine_option, chosen_environment
 from waypost._cli.options import duration, is_json_chosen, json_option
 
-_THIS_MACHINE: Final = ""  # For this target, `requests.connect` starts a local process, not ssh.
+# The target for which `requests.connect` starts a local process instead of ssh.
+_THIS_MACHINE: Final = ""
+
 _COLORS: Final = {
     "accepted": "green",
     "done": "green",

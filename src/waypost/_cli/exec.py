@@ -46,8 +46,8 @@ from waypost._cli.machine_options import (
 )
 from waypost.errors import WaypostError
 
-# The number of input chunks that may be unconfirmed. Full ones add up to 2 MiB, which is also the
-# window of ssh.
+# The number of input chunks that may be sent before the machine has confirmed any of them. With
+# full chunks, this is 2 MiB, which is also the window of ssh.
 _INPUTS_IN_FLIGHT: Final = 32
 
 

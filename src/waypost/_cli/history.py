@@ -31,7 +31,9 @@ from waypost._client.registry import core_of
 HEADINGS: Final = ("TIME", "INSTANCE", "EVENT", "REASON", "ACTOR")
 
 _DEFAULT_LIMIT: Final = 20  # This many changes fit on one screen.
-_NO_LIMIT: Final = 1 << 30  # Far more changes than the registry retains.
+
+# A limit that is far above the number of changes that the registry retains.
+_NO_LIMIT: Final = 1 << 30
 
 
 @click.command()

@@ -43,7 +43,9 @@ from waypost._cli.machine_options import (
 from waypost._cli.options import is_json_chosen, json_option, parse_local_time
 from waypost.errors import WaypostError
 
-_DEFAULT_LINES: Final = 100  # A few screens, which hold a traceback and what led to it.
+# The default fills a few screens, which hold a traceback and what led to it.
+_DEFAULT_LINES: Final = 100
+
 # How long a new line waits for earlier lines of other machines. A reader hardly notices it.
 _MERGE_S: Final = 0.2
 # The most new lines in memory. If the output is paused, the others wait in the journals.

@@ -48,7 +48,7 @@ _FIRST_COMMANDS: Final = {
     },
 }
 
-# The third part, whose commands the extensions declare.
+# The title of the help's third part, whose commands the extensions declare.
 _EXTENSIONS_TITLE: Final = "Come from another registry (also see 'serve --with')"
 
 # The other commands, by topic. --help only names them, so that it fits on one screen.

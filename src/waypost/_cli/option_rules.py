@@ -103,7 +103,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
     ),
 }
 
-# For the commands that connect to a registry, through `options.server_option`.
+# The rule of the commands that connect to a registry, through `options.server_option`.
 _CONNECTING: Final = Excludes("--data-dir", "--server")
 
 

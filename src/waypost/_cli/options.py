@@ -32,15 +32,16 @@ _JSON: Final = "waypost.json"  # The key under which click's context stores the 
 
 PORT: Final = click.IntRange(0, 65_535)
 
-# A port that can use --tls-cert. It has the range of PORT, but is a separate object, because
-# `serve` recognizes these options by the identity of their type.
+# The type of a port that can use `--tls-cert`. It has the same range as `PORT`, but is a separate
+# object, because `serve` recognizes these options by the identity of their type.
 TLS_PORT: Final = click.IntRange(0, 65_535)
 
 
 class GroupedCommand(click.Command):
     """A command whose help lists its options under headings."""
 
-    # The names of the options under each heading, separated by spaces. The others come first.
+    # The names of the options under each heading, separated by spaces. The remaining options come
+    # first.
     groups: Mapping[str, str] = {}
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:

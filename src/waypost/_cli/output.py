@@ -40,7 +40,9 @@ _STATE_STYLES: Final = {
     "down": "red",
     "absent": "dim",
 }
-OUTPUT_CHARS: Final = 160  # Of a health check's output in a table. JSON has all of it.
+
+# The maximum length of a health check's output in a table. JSON has the complete output.
+OUTPUT_CHARS: Final = 160
 
 # The columns of a table of instances, in the order of `_instance_row`.
 _COLUMNS: Final = (
@@ -58,7 +60,9 @@ _COLUMNS: Final = (
 )
 
 _ALWAYS_SHOWN: Final = 3  # This many leading columns are shown even if they are empty.
-_LINES_PER_WRITE: Final = 500  # Enough to make the cost of a write negligible.
+
+# The number of lines in one write, which is enough to make the cost of a write negligible.
+_LINES_PER_WRITE: Final = 500
 
 
 def is_for_people() -> bool:

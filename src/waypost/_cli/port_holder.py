@@ -13,7 +13,8 @@ from waypost._base.net.host_names import address_family
 from waypost._base.net.host_port import join_host_port
 from waypost._client.lifecycle.sockets import PROC, command_of, listening_process
 
-_COMMAND_CHARS_MAX: Final = 80  # A longer command line is cut in an error message.
+# The maximum length of a process's command line in an error message. A longer one is cut.
+_COMMAND_CHARS_MAX: Final = 80
 
 
 class PortHolder(msgspec.Struct, frozen=True, gc=False):

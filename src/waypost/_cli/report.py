@@ -28,14 +28,17 @@ from waypost._client.core import ClientCore
 from waypost._client.registry import core_of
 from waypost.errors import Denied, WaypostError, redacted, with_cause
 
-POLL_S: Final = 0.05  # The sleep when no line is waiting. The lines of that time form one batch.
-# A report waits this long for a node, which covers a failover. A later one would mislead.
+# How long the command sleeps when no line is waiting. The lines of that time form one batch.
+POLL_S: Final = 0.05
+
+# How long a report waits for a node, which is enough for a failover. A later one would mislead.
 SEND_S: Final = 5.0
 
 # How long to read on after a signal. Traefik takes up to 10 s to finish its requests.
 LINGER_S: Final = 15.0
 
-WARN_S: Final = 60.0  # Between two warnings about the same problem, which keeps the log short.
+# The interval between two warnings about the same problem, which keeps the log short.
+WARN_S: Final = 60.0
 
 
 @click.command()
@@ -77,7 +80,10 @@ class _Reporter:
         # The numbers of lines at the time of the latest warning about each kind.
         self._explained = dict(self._counts.lines)
         self._interval_s = REPORT_S
-        self._stops_s = float("inf")  # The monotonic time to stop reading, which a signal sets.
+
+        # The monotonic time at which to stop reading. It is infinite until a signal arrives.
+        self._stops_s = float("inf")
+
         self._unsent = 0
         self._error: WaypostError | None = None  # Why the latest report was not sent.
         self._has_warned_of_error = False

@@ -35,9 +35,14 @@ from waypost._client.rollouts import follow
 from waypost.errors import Denied, Invalid, Overloaded
 from waypost.model._names import command_argument
 
-_PLAN: Final = RolloutPlan()  # Provides the defaults of the options.
-_REPEAT_S: Final = 30.0  # The longest pause between lines in a pipe, so that a log shows progress.
-_BAR_CELLS: Final = 30  # The bar for the hold time fits 80 columns with its labels.
+_PLAN: Final = RolloutPlan()  # The default plan, which provides the defaults of the options.
+
+# The longest pause between two lines in a pipe, so that a pipeline's log shows progress.
+_REPEAT_S: Final = 30.0
+
+# The width of the bar for the hold time, which fits an 80-column terminal with its labels.
+_BAR_CELLS: Final = 30
+
 _COLORS: Final = {"running": "cyan", "paused": "yellow", "completed": "green"}
 
 
@@ -69,7 +74,7 @@ def _factor(text: str) -> float:
         ) from None
 
 
-# The names and units of these options are those of `Registry.start_rollout`.
+# The options whose names and units are those of `Registry.start_rollout`.
 _plan_options: Final = with_options(
     click.option(
         "--steps",
@@ -217,12 +222,15 @@ class _Display:
 
     def __init__(self) -> None:
         self._live: Live | None = None  # The terminal's area for the status, while one is shown.
-        self._warnings = set[str]()  # Those that were printed, so that none is repeated.
 
-        # The main fields and the time of the last status that was printed to a pipe. The next line
-        # is printed when a field changes, or after `_REPEAT_S`.
+        # The warnings that have been printed, so that none is repeated.
+        self._warnings = set[str]()
+
+        # The main fields of the last status that was printed to a pipe. The next line is printed
+        # when one of them changes, or after `_REPEAT_S`.
         self._phase: tuple[object, ...] = ()
-        self._printed_s = 0.0
+
+        self._printed_s = 0.0  # When the last line was printed to a pipe.
 
     def update(self, current: RolloutStatus) -> None:
         self._warn_of(current)

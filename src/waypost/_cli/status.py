@@ -26,7 +26,8 @@ from waypost._client.registry import core_of
 from waypost.errors import WaypostError
 from waypost.model._names import command_argument
 
-_ROUTES_S: Final = 2.0  # The wait for the failing routes, which a working node sends at once.
+# How long the command waits for the failing routes, which a working node sends at once.
+_ROUTES_S: Final = 2.0
 
 
 @click.command()

@@ -26,9 +26,13 @@ _STDERR: Final = 2
 # Timestamps are in UTC.
 _FORM: Final = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
 
-_LINE_BYTES_MAX: Final = 4000  # Below Linux's PIPE_BUF, so a line is written in one piece there.
-# A write of this size cannot block once a pipe is writable. It is only 512 on macOS.
+# The maximum length of a log line. The limit is below Linux's PIPE_BUF, so a line is written in one
+# piece there.
+_LINE_BYTES_MAX: Final = 4000
+
+# The size of a write that cannot block once a pipe is writable. It is only 512 on macOS.
 _PIPE_BUF: Final[int] = getattr(select, "PIPE_BUF", _LINE_BYTES_MAX)
+
 # The minimum time between tracebacks of one bug, which a client could otherwise repeat at will.
 TRACEBACK_EVERY_S: Final = 60.0
 

@@ -21,9 +21,10 @@ from waypost._base.os.terminal import visible
 # These columns are never wrapped, because users copy their values into other commands.
 _WHOLE: Final = frozenset({"ID", "ADDRESS", "SERVICE", "INSTANCE", "NAME", "DIRECTORY", "NODE ID"})
 
-_FOLDED_CHARS_MIN: Final = 10  # A narrower wrapped column is hard to read.
+# The minimum width of a wrapped column. Narrower columns are hard to read.
+_FOLDED_CHARS_MIN: Final = 10
 
-# Only longer words are broken. It fits "id=" and a UUID, but no long URL.
+# The length up to which a word is never broken. It fits "id=" and a UUID, but not a long URL.
 _WORD_CHARS_MAX: Final = 48
 
 _WIDE_CHARS: Final = 2  # The width of the widest character.

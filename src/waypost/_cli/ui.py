@@ -38,10 +38,11 @@ KEY_HEADER: Final = "X-Waypost-Key"
 # The headers of the registry's responses that the proxy passes on to the browser.
 _PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
 
-_FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")  # The console's static files.
+# The paths of the console's static files.
+_FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")
 
-# For the socket to the registry. An idle event stream still sends an event every 10 s, so this does
-# not close a healthy one.
+# The socket timeout for requests to the registry. An idle event stream still sends an event every
+# 10 s, so the timeout does not close a healthy stream.
 _TIMEOUT_S: Final = 30.0
 
 
@@ -139,10 +140,13 @@ class PageServer(ThreadingHTTPServer):
         self.host = f"127.0.0.1:{self.server_port}"
         self.link = f"http://{self.host}/#code={code}"
         self.key = secrets.token_urlsafe()
-        # The first request for the key removes the link's code, so the link works only once.
+
+        # The key for the link's code. The first request for the key removes the entry, so the link
+        # works only once.
         self.key_by_code = {code: self.key}
-        # The POST requests that the proxy handles itself, by path. With these, the demo lets the
-        # user kill nodes from the console.
+
+        # The POST requests that the proxy handles itself, as a map from URL path to handler. The
+        # demo uses these handlers to let the user kill nodes from the console.
         self.actions: dict[str, Callable[[], object]] = {}
 
 

@@ -11,8 +11,8 @@ from waypost.errors import did_you_mean
 
 _PREFIX: Final = "WAYPOST_"
 
-# A name this similar to a known one counts as a misspelling. The value admits one wrong letter in
-# seven, but not a Kubernetes name like WAYPOST_REDIS_PORT.
+# How similar a name must be to a known one to count as a misspelling. The value admits one wrong
+# letter in seven, but not a Kubernetes name like `WAYPOST_REDIS_PORT`.
 _SIMILARITY_MIN: Final = 0.85
 
 

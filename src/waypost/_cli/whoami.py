@@ -15,7 +15,8 @@ from waypost._cli.client_commands import NAMESPACE_SOURCES, client_command, show
 from waypost._client.registry import core_of
 from waypost.errors import Unavailable
 
-_NEVER_EXPIRES: Final = -1  # For `expiry_text`. In `Whoami`, that value is 0.
+# The value for which `expiry_text` returns "never". `Whoami` uses 0 for the same meaning.
+_NEVER_EXPIRES: Final = -1
 
 
 @click.command()

@@ -117,7 +117,8 @@ class _Finder:
     """Lets the other finders find a library, and wraps its loader."""
 
     def __init__(self) -> None:
-        self._searches: set[tuple[int, str]] = set()  # In progress, as thread id and module name.
+        # The searches in progress, as thread id and module name.
+        self._searches: set[tuple[int, str]] = set()
 
     def find_spec(self, name: str, _path: object, _target: object = None) -> ModuleSpec | None:
         if name not in _patches:

@@ -20,7 +20,7 @@ _DOTTED: Final = re.compile(
     rf"([\w.-]+)\.service\.({_LABEL})\.ns(\.{_LABEL})?", re.ASCII | re.IGNORECASE
 )
 
-# For JSON Schemas. A namespace may be empty, or "/" for none.
+# The JSON Schema pattern of a namespace that may be empty, or "/" for none.
 NAMESPACE_PATTERN: Final = f"^/?({_LABEL})?$"
 
 _is_label: Final = re.compile(_LABEL).fullmatch

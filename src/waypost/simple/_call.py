@@ -33,7 +33,8 @@ from waypost.simple._urls import origin_of, url_of
 # inherits the extension. If the origin of its URL differs, it goes to another server.
 PROVIDER_EXTENSION: Final = "waypost_provider"
 
-_KEEP_ALIVE_CONNECTIONS: Final = 20  # For a client with mutual TLS. It is httpx's default.
+# The number of idle connections that a client with mutual TLS keeps, which is httpx's default.
+_KEEP_ALIVE_CONNECTIONS: Final = 20
 
 
 type _Client = httpx2.Client  # Unlike the annotation of a field, an alias does not import httpx2.
@@ -219,7 +220,7 @@ class Choice(NamedTuple):
     registry: ServiceRegistry
     service: LiveService
     endpoint: TrackedEndpoint
-    is_ambiguous: bool  # A provider of another service has the same scheme, host and port.
+    is_ambiguous: bool  # Whether a provider of another service has the same scheme, host and port.
     key: AffinityKey | None
     # The name that the certificate must have. It cannot be the host in the URL, because the
     # provider has chosen that host itself.
@@ -241,7 +242,7 @@ class ProviderCall(SyncCall["httpx2.Response"]):
     to ``send``, and asks ``classify`` what an exception means.
     """
 
-    _has_sent = False  # The current attempt has begun to send its request.
+    _has_sent = False  # Whether the current attempt has begun to send its request.
     status_field = "status_code"
 
     def __init__(
@@ -259,7 +260,10 @@ class ProviderCall(SyncCall["httpx2.Response"]):
         self.key = choice.key
 
         base = url_of(choice.endpoint.instance).rstrip("/")
-        self._suffix = url.removeprefix(base)  # The path and query that the caller has appended.
+
+        # The path and query that the caller has appended to the provider's base URL.
+        self._suffix = url.removeprefix(base)
+
         # Fail over only if the URL definitely belongs to this service. If the base URL ends with
         # "/api", then "/api/items" belongs to it, but "/api2" does not.
         is_under_base = not self._suffix or self._suffix.startswith(("/", "?"))

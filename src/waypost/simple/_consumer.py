@@ -30,12 +30,12 @@ from waypost.simple._urls import origin_of, url_of
 
 log = SafeLogger("waypost.client")
 
-# The most URLs from `get_service_url` that are remembered, so that those of removed providers do
-# not accumulate.
+# The maximum number of provider URLs that a consumer remembers from `get_service_url`. The limit
+# keeps the URLs of removed providers from accumulating in memory.
 CHOSEN_MAX: Final = 4096
 
-# Above this number, the oldest URL is dropped if its provider was removed. Below it, a call to a
-# removed provider's URL still fails over to another provider.
+# The number of cached URLs above which the oldest is dropped if its provider was removed. Below
+# this number, a call to a removed provider's URL still fails over to another provider.
 CHOSEN_PRUNE_ABOVE: Final = 256
 
 

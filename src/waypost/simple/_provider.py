@@ -57,7 +57,10 @@ class ServiceProvider:
         self.name = name
         self.url = url
         self._callers_registry = registry
-        self._registry: ServiceRegistry | None = None  # None while the provider is stopped.
+
+        # The registry in which the provider is registered, or None while it is stopped.
+        self._registry: ServiceRegistry | None = None
+
         self._details: dict[str, Any] = {
             "weight": weight,
             "zone": zone,

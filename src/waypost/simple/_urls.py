@@ -13,11 +13,10 @@ from waypost.errors import Invalid
 from waypost.model import Instance, validate_host
 
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443}
-# The metadata keys for the parts of a provider's URL.
-SCHEME: Final = "scheme"
-PATH: Final = "path"
+SCHEME: Final = "scheme"  # The metadata key for the scheme of a provider's URL.
+PATH: Final = "path"  # The metadata key for the path of a provider's URL.
 
-# A URL's scheme and authority. `urlsplit` is fast only for the 128 URLs that it caches.
+# Matches a URL's scheme and authority. `urlsplit` is fast only for the 128 URLs that it caches.
 _ORIGIN: Final = re.compile(r"([^:/?#]*)://([^/?#]*)")
 
 

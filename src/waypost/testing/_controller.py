@@ -33,14 +33,16 @@ from waypost.testing._providers import (
     matches_provider,
 )
 
-# A client is hung after this much real time. Local clients respond within milliseconds, so this
-# leaves a wide margin for a busy machine.
+# How long a client may take to respond, in real time, before it is considered hung. Local clients
+# respond within milliseconds, so this leaves a wide margin for a busy machine.
 RESPONSE_TIMEOUT_S: Final = 0.5
 
-# Most clients respond within this many event loop iterations. After that, polls sleep in between.
+# The number of event loop iterations to busy-poll for a client's response. Most clients respond
+# within this many iterations. After that, there is a sleep between polls.
 _BUSY_POLLS: Final = 50
 
-WAIT_S: Final = 5.0  # The default for `wait_for`, long enough for a provider process to start.
+# The default timeout of `wait_for`. It is long enough for a provider process to start.
+WAIT_S: Final = 5.0
 
 
 class ResponsiveClients:
@@ -54,7 +56,7 @@ class ResponsiveClients:
         self._native = native
         self._cut_off = cut_off
         self._hung: set[NativeConnection] = set()
-        self._latest_ping = 0  # Its number, which clients echo.
+        self._latest_ping = 0  # The number of the latest ping, which clients echo.
 
     def forget_hung(self) -> None:
         """Give the hung clients another chance, at the start of a new operation."""
@@ -219,7 +221,9 @@ class _CutProvider(NamedTuple):
     """A provider that the test has silenced or killed."""
 
     cut: Cut  # The simulated network partition between the provider and the registry.
-    # Its instances at the time of the cut. `revive` needs them even after their eviction.
+
+    # The provider's instances at the time of the cut. `revive` needs them even after their
+    # eviction.
     records: list[Record]
 
 
@@ -231,7 +235,10 @@ class RegistryController:
         self._native: NativeServer = server.native
         self._node = server.node
         self._clock = clock
-        self._cuts: dict[NativeConnection, _CutProvider] = {}  # Silenced and killed providers.
+
+        # The connections of silenced and killed providers.
+        self._cuts: dict[NativeConnection, _CutProvider] = {}
+
         self._clients = ResponsiveClients(self._native, self._cuts)
 
     async def take_over(self) -> None:
@@ -302,6 +309,7 @@ class RegistryController:
         return min([DEADLINE_MS * 1_000_000, *leases]) // PINGS_PER_LEASE
 
     async def _wait_until_committed(self) -> None:
+        """Wait until no write is pending."""
         while self._node.replica.waiting_commands:  # noqa: ASYNC110 - in memory, a turn or two
             await asyncio.sleep(0)
 

@@ -34,9 +34,12 @@ from waypost._base.installation import __version__
 from waypost._base.os.terminal import warn
 from waypost.errors import Rejected, Unavailable
 
-# Matches the end of a line, because a shell's startup file may print text without a newline.
+# The pattern for the greeting. It matches the end of a line, because a shell's startup file may
+# print text without a newline.
 _GREETING: Final = re.compile(rb"waypost deploy (\d[ -~]{0,80})\n\Z")
-_DIGEST_CHARS: Final = 12  # Tells builds apart, and is still short enough to compare by eye.
+
+# The length of a build's digest, which tells builds apart and is still easy to compare by eye.
+_DIGEST_CHARS: Final = 12
 
 SERVE_OPTION: Final = "--as-machine"
 
@@ -44,13 +47,22 @@ SERVE_OPTION: Final = "--as-machine"
 SILENCE_S: Final = 60.0
 
 _LENGTH_BYTES: Final = 4
-# More than any survey or command line. It limits what a compromised peer can make us store.
+
+# The maximum size of a message, which is more than any survey or command line. It limits what a
+# compromised peer can make us store.
 _MESSAGE_BYTES_MAX: Final = 16 * 2**20
-_INSTALLED_COMMAND: Final = "/usr/local/bin/waypost"  # Where the guide links the command.
+
+# The path at which the guide links the command.
+_INSTALLED_COMMAND: Final = "/usr/local/bin/waypost"
+
 # With the default of three missed replies, ssh notices a lost machine after 30 s.
 _SSH: Final = "ssh", "-T", "-o", "ServerAliveInterval=10"
-_SSH_FAILURE: Final = 255  # For ssh's own errors. Any other code is the remote command's.
-_SSH_EXIT_S: Final = 5.0  # From the end of its output to its exit, even on a busy machine.
+
+# The exit code of ssh for its own errors. Any other code comes from the remote command.
+_SSH_FAILURE: Final = 255
+
+# How long ssh may take to exit after it has closed its output, even on a busy machine.
+_SSH_EXIT_S: Final = 5.0
 
 
 class Lost(Unavailable):

@@ -18,10 +18,14 @@ from waypost.errors import Unavailable
 from waypost.model import ServiceName
 from waypost.model._names import command_argument
 
-CONFIRM_S: Final = 15.0  # Instances poll every 2 s, and may have to change their node.
-BACK_S: Final = 5.0  # The wait of `--back` is short, as an operator may need it during an outage.
-_LOOK_S: Final = 0.25  # Adds little to the wait.
-_NAMES_MAX: Final = 10  # The instances that a line names. The JSON has more.
+# How long instances have to confirm. They poll every 2 s, and may have to change their node.
+CONFIRM_S: Final = 15.0
+
+# How long `--back` waits. It is short, because an operator may need it during an outage.
+BACK_S: Final = 5.0
+
+_LOOK_S: Final = 0.25  # The pause between two requests, which adds little to the wait.
+_NAMES_MAX: Final = 10  # The number of instances that a line names. The JSON has more.
 
 
 async def confirmed(

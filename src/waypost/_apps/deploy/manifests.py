@@ -31,20 +31,26 @@ from waypost._base.os.terminal import visible, warn
 
 LINK_PREFIX: Final = b"link to "  # A link's digest is that of these bytes and its target.
 
-# Python and Git write there by themselves, and a team changes its secrets in place.
+# Matches the paths that a manifest ignores. Python and Git write there by themselves, and a team
+# changes its secrets in place.
 _IGNORED: Final = re.compile(rb"/(__pycache__|\.git|%b(\.[^/]*)?)/" % re.escape(ENV_FILE.encode()))
 
 _LIBRARIES: Final = re.compile(rb"/(\.venv|node_modules)/")
 _DEFAULT_FILE: Final = DEFAULT_FILE.encode()
 _KINDS: Final = stat.S_IFREG, stat.S_IFLNK
 _READ_BYTES: Final = 2**16
-# Enough to notice an accident. Anyone who can write to the folder can deploy it anyway.
+
+# The length of a file's digest, which is enough to notice an accident. Anyone who can write to the
+# folder can deploy it anyway.
 _DIGEST_BYTES: Final = 8
+
 # The age from which a file's times are trusted. File systems round them by up to this much.
 _SETTLED_NS: Final = 2_000_000_000
 # How many of the latest releases keep a manifest after their deletion, in case they return.
 _DELETED_FOLDERS_MAX: Final = 10
-_PROGRESS_S: Final = 10.0  # After a longer time without a line, a pipeline's log would look stuck.
+
+# The longest time without a line, after which a pipeline's log would look stuck.
+_PROGRESS_S: Final = 10.0
 
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -58,7 +64,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class _Manifest(msgspec.Struct, frozen=True):
     revision: int
-    files: dict[bytes, Entry]  # By relative path.
+    files: dict[bytes, Entry]  # The files by their relative paths.
     # The earliest revision whose files are all among these, with the same contents. If revision 2
     # has changed a file, and revision 3 has only added one, this is 2.
     intact_since: int = 0

@@ -22,17 +22,21 @@ STEADY_S: Final = 10.0
 BOOT_S: Final = 30.0
 # Ends the verdict on an instance of which nothing is known yet, as is usual during its start.
 NOT_SERVING: Final = "does not accept connections, or has not registered."
-PROGRESS_S: Final = 10.0  # A long wait prints this often, so that a CI job does not look stuck.
+
+# How often a long wait prints its progress, so that the log of a CI job does not look stuck.
+PROGRESS_S: Final = 10.0
 
 # The maximum length of a text that a machine reports for the record. The record forgets its oldest
 # releases when it grows too large, which huge texts could provoke.
 TEXT_CHARS_MAX: Final = 256
 
-# Fits a full hash of Git, and keeps the names of units and instances below their limits.
+# The maximum length of a version's label. It fits a full hash of Git, and keeps the names of units
+# and instances below their limits.
 _LABEL_CHARS_MAX: Final = 48
 
 _Text = Annotated[str, msgspec.Meta(max_length=TEXT_CHARS_MAX)]
-# With 0, a program is paused.
+
+# A number of replicas. With 0, a program is paused.
 _Replicas = Annotated[int, msgspec.Meta(ge=0, le=MACHINE_REPLICAS_MAX)]
 
 
@@ -50,7 +54,9 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     build: _Text = ""  # The build of Waypost that the units start, or "" if they have format 1.
     # What a one-time job has run for, such as "version 3" or a folder. It runs once per key.
     job_key: str = ""
-    machine: _Text = ""  # Its name in the ids of the replicas, which a rename does not change.
+
+    # The machine's name in the ids of the replicas, which a rename does not change.
+    machine: _Text = ""
 
     @property
     def runs_once(self) -> bool:
@@ -61,7 +67,7 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     """A program of the file, as far as it is the same on all machines."""
 
     kind: ProgramKind
-    service: str  # The name in the registry, including the namespace.
+    service: str  # The program's name in the registry, which includes the namespace.
     # The `version` in the table, with its variables expanded, or "" if the table has none. It is
     # None if it uses a variable that this machine's `.env` lacks.
     version: str | None
@@ -71,7 +77,9 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     has_data: bool
     is_scheduled: bool
-    prerequisites: tuple[str, ...]  # The services it calls and its `after`, without cycles.
+
+    # The services that it calls and the programs in its `after`, without cycles.
+    prerequisites: tuple[str, ...]
 
     # The services after which a one-time job runs, directly or through other jobs.
     follows: tuple[str, ...] = ()
@@ -91,8 +99,13 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     # How the names of its versions begin: the table's `version`, or else the folder's name.
     label: _Text
-    is_pinned: bool  # The table sets `version`, so a new folder alone does not restart it.
-    digest: str  # The definition's hash. It depends on secrets, so never store or show it.
+
+    # Whether the table sets `version`, so that a new folder alone does not restart it.
+    is_pinned: bool
+
+    # The hash of the definition. It depends on secrets, so it must not be stored or shown.
+    digest: str
+
     # The hashes that format 1 may have computed for the same definition.
     earlier_digests: tuple[str, ...] = ()
 
@@ -101,19 +114,27 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     replicas: _Replicas
     stop_s: float  # How long a replica may take to stop.
-    stops_first: bool  # The old version must stop before the new one starts, for its data or port.
+
+    # Whether the old version must stop before the new one starts, for its data or its port.
+    stops_first: bool
+
     is_canary: bool  # Whether a new version of the service should be compared with the old one.
     has_mtls: bool
-    has_host: bool  # The user has chosen its `host`, so a loopback address is no mistake.
-    has_data_folder: bool  # The folder for `data = true`.
+
+    # Whether the user has chosen its `host`, so that a loopback address is no mistake.
+    has_host: bool
+
+    has_data_folder: bool  # Whether the folder for `data = true` exists.
     # The services that neighbors could call through its ports, since nftables does not work.
     exposed: tuple[_Text, ...] = ()
     # Whether a deploy has created the program's user here. If not, the program has never run here,
     # so an existing data folder cannot be its own.
     has_user: bool = False
     missing_volumes: tuple[str, ...] = ()  # The program's volumes that have no folder here.
-    # If it is pinned, a file in its `directory` that its accepted version lacks in this form.
+
+    # For a pinned program, a file in its `directory` that its accepted version lacks in this form.
     changed_file: str = ""
+
     # The keys of a job's `env` that may have new values, if its `version` is a variable.
     missed_values: tuple[str, ...] = ()
 
@@ -121,7 +142,9 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
     """What a machine remembers of the deploys of format 1, which wrote no record."""
 
-    versions: dict[str, tuple[_Text, ...]] = {}  # The accepted ones, by program.
+    # The versions that the machine has accepted, by program.
+    versions: dict[str, tuple[_Text, ...]] = {}
+
     # The keys for which each one-time job has certainly succeeded here.
     job_keys: dict[str, tuple[_Text, ...]] = {}
     # The one-time jobs whose history is lost, because a deploy of format 2 has run them since.
@@ -129,7 +152,10 @@ class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
     releases: tuple[_Text, ...] = ()  # The accepted folders, ordered by their first acceptance.
     # The folders from which the programs without a `version` ran at the end.
     running: tuple[_Text, ...] = ()
-    machines: dict[str, tuple[_Text, ...]] = {}  # By program, apart from the one-time jobs.
+
+    # All machines of each program, apart from the one-time jobs.
+    machines: dict[str, tuple[_Text, ...]] = {}
+
     rejections: dict[str, tuple[_Text, ...]] = {}  # The rejected versions of each service.
     ended_ns: int = 0  # A Unix time from which no deploy had format 1, or 0 if none is known.
 
@@ -147,12 +173,20 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     unused_variables: tuple[str, ...]  # The names in `.env` that no table uses.
 
     accepted: dict[str, AcceptedVersion]
-    confirmations: dict[str, Confirmation]  # For each accepted program that has one.
-    damaged: tuple[str, ...]  # The programs whose release folders changed after acceptance.
+
+    # The confirmation of each accepted program that has one.
+    confirmations: dict[str, Confirmation]
+
+    # The accepted programs whose release folders have changed since their acceptance.
+    damaged: tuple[str, ...]
+
     # The runs of one-time jobs that an interrupted deploy left, as {job: {job_key: version}}.
     unrecorded_runs: dict[str, dict[str, _Text]]
-    token_holder: _Text  # The identity that obtains the programs' tokens, or "" for an admin.
-    namespace: str = ""  # The application's, or "" for the default one.
+
+    # The identity with which the machine obtains its programs' tokens, or "" for an admin.
+    token_holder: _Text
+
+    namespace: str = ""  # The namespace of the application, or "" for the default one.
     machine_id: Id = ""
     # The programs that must restart, because their release or data folder was replaced.
     uprooted: tuple[str, ...] = ()
@@ -170,7 +204,10 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
     # A secret that only machines with a registry node know. The deploy trusts those machines.
     node_proof: str = ""
     nodes: int = 0  # The number of the registry's members.
-    members: tuple[_Text, ...] = ()  # Their addresses, if this machine has a node.
+
+    # The addresses of the registry's members, if this machine has a node.
+    members: tuple[_Text, ...] = ()
+
     time_ms: int = 0  # The machine's Unix time.
     # The machine's copy of the record, which repairs a record that is lost or out of date.
     record_copy: ApplicationRecord | None = None
@@ -183,7 +220,10 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
     record_id: str = ""
     # The secret for the hashes in versions, which only a trusted machine gets, and stores.
     version_key: str = ""
-    is_copy: bool = False  # The units and the tokens here are another machine's, and must go.
+
+    # Whether the units and the tokens here are those of another machine, and must go.
+    is_copy: bool = False
+
     revision: int
     # The accepted programs that should keep running here, and which the machine confirms.
     staying: tuple[str, ...]
@@ -196,8 +236,10 @@ class Beginning(msgspec.Struct, frozen=True, kw_only=True):
 class Trial(msgspec.Struct, frozen=True):
     """The state of a program's new replicas on one machine."""
 
-    # They are `waiting` while the old version stops, and only a job can be `done`.
+    # The state of the replicas, which are `waiting` while the old version stops. Only a job can be
+    # `done`.
     state: Literal["waiting", "running", "done", "failed"]
+
     why: str = ""  # How a replica has ended, such as "was killed by signal 9".
     refusal: str = ""  # The error with which `waypost run` refused or stopped the program, or "".
 

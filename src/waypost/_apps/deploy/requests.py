@@ -26,7 +26,9 @@ from waypost._base.decoding import UNDECODABLE
 from waypost.errors import Invalid, Rejected, WaypostError
 
 HEARTBEAT: Final = b""
-_HEARTBEAT_S: Final = 0.5  # Heartbeats show another deploy that this one holds its lock.
+
+# The time between two heartbeats, by which another deploy sees that this one holds its lock.
+_HEARTBEAT_S: Final = 0.5
 
 # The classes whose public methods are requests, by the prefix of the requests' names.
 _SERVED: Final = {"": Receiver, "releases.": Releases}

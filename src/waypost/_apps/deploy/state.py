@@ -28,7 +28,9 @@ class MachineState:
     """The files of one application, below ``root``."""
 
     def __init__(self, root: Path, source: str) -> None:
-        self.directory = root / "var/lib" / STATE_NAME / source  # Only root can enter it.
+        # The folder that only root can enter.
+        self.directory = root / "var/lib" / STATE_NAME / source
+
         self._public = root / "etc" / STATE_NAME / source
         self.manifests = Manifests(self.directory / "manifests")
 

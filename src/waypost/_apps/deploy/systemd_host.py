@@ -19,11 +19,14 @@ import msgspec
 from waypost._base.os.files import sync_to_disk
 from waypost.errors import Rejected
 
-SYSTEMD_MIN: Final = 247  # The first version with `LoadCredential`.
+SYSTEMD_MIN: Final = 247  # The first version of systemd with `LoadCredential`.
 NODE_USER: Final = "waypost"
 # The whole environment of a command, so that the caller's variables cannot redirect root.
 ENVIRONMENT: Final = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "LC_ALL": "C.UTF-8"}
-_NOTICES_MAX: Final = 20  # systemd logs no more messages about one invocation of a unit.
+
+# An upper bound for the messages that systemd logs about one invocation of a unit.
+_NOTICES_MAX: Final = 20
+
 # The id of systemd's message that Linux has killed a process of a unit for lack of memory.
 _OUT_OF_MEMORY: Final = "fe6faa94e7774663a0da52717891d8ef"
 # How a program ends if Linux kills it, or the command for which its shell waits.

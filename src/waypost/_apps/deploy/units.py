@@ -27,8 +27,13 @@ RELEASES: Final = PurePosixPath("/var/lib/waypost-releases")
 _MARK: Final = "X-Waypost="
 
 HEADER: Final = "# Written by 'waypost deploy', which replaces and deletes this file."
-_RESTART_S: Final = 2  # Restarts have no limit, so this pause keeps a crash loop cheap.
-_ABORT_S: Final = 3  # The time for `waypost run` to report a kill, with a connection and one write.
+
+# The pause before a restart. Without a limit on restarts, it keeps a crash loop cheap.
+_RESTART_S: Final = 2
+
+# How long `waypost run` may take to report a kill, which is a connection and one write.
+_ABORT_S: Final = 3
+
 _STOP_TIMEOUT: Final = re.compile(r"(?<=\nTimeoutStopSec=)\d+")
 _UNPRIVILEGED_PORT_MIN: Final = 1024
 RESTRICTIONS: Final = (
@@ -49,15 +54,23 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     program: str
     version: str = ""
     ports: tuple[int, ...] = ()
-    runs_to_end: bool = False  # The unit is a job's process, which a deploy never interrupts.
-    accepted: AcceptedVersion | None = None  # None unless the unit is a target.
+
+    # Whether the unit is a job's process, which a deploy never interrupts once it runs.
+    runs_to_end: bool = False
+
+    # The accepted version if the unit is a target, and otherwise None.
+    accepted: AcceptedVersion | None = None
+
     job_key: str = ""  # The key under which a deploy records a one-time job's success, or "".
-    namespace: str = ""  # The application's, or "" for the default one.
-    # Those of `ports` that the deploy has chosen for the upstreams without a fixed port.
+    namespace: str = ""  # The namespace of the application, or "" for the default one.
+
+    # The members of `ports` that the deploy has chosen for the upstreams without a fixed port.
     proxy_ports: tuple[int, ...] = ()
-    # Those of `ports` that other programs must not reach on loopback.
+
+    # The members of `ports` that other programs must not reach on loopback.
     loopback_ports: tuple[int, ...] = ()
-    # Those of `ports` that other programs must not reach at any address of the machine.
+
+    # The members of `ports` that other programs must not reach at any address of the machine.
     machine_ports: tuple[int, ...] = ()
 
     @property

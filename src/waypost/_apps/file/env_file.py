@@ -15,8 +15,10 @@ from waypost._base.net.os_errors import failure_reason
 from waypost._base.user_files import UnusableFile, read_user_file
 from waypost.errors import Invalid
 
-INSERTED_CHARS_MAX: Final = 1 << 20  # For all the variables of one file together.
-_DEPTH_MAX: Final = 32  # Of nested defaults, as in ${A:-${B:-c}}.
+# The number of characters that the variables in one file may insert in all.
+INSERTED_CHARS_MAX: Final = 1 << 20
+
+_DEPTH_MAX: Final = 32  # How deeply defaults may be nested, as in `${A:-${B:-c}}`.
 
 _IGNORED: Final = re.compile(r"(?:\s++|#[^\n]*+)*")
 _KEY: Final = re.compile(
@@ -26,7 +28,7 @@ _END: Final = r"[^\S\n]*+(?:#[^\n]*)?(?:\n|\Z)"
 _LINE_END: Final = re.compile(_END)
 _LITERAL: Final = re.compile(rf"[^\S\n]*+(')([^']*+)'{_END}")
 
-# A quoted value, in which a backslash hides the next character from the closing quote.
+# Matches a quoted value in which a backslash hides the next character from the closing quote.
 _QUOTED: Final = re.compile(
     rf"""[^\S\n]*+(['"])((?:[^\\'"]++|\\.|(?!\1)['"])*)\1{_END}""", re.DOTALL
 )
@@ -36,7 +38,7 @@ _COMMENT: Final = re.compile(r"\s#")
 
 _SPECIAL: Final = re.compile(r"[\\${}]")
 
-# What follows the "$" in "${NAME}", or in "${NAME:-" and its relatives.
+# Matches what follows the "$" in `${NAME}`, or in `${NAME:-` and its relatives.
 _OPENING: Final = re.compile(rf"\{{({NAME.pattern})(\}}|:?[-+?])", re.ASCII)
 
 CONTROL_ESCAPES: Final = dict(zip("abfnrtv", "\a\b\f\n\r\t\v", strict=True))
@@ -169,7 +171,7 @@ class _Evaluator:
         self._file = file
         self._environment = environment
         self._inserted_chars = 0
-        self._position = 0  # Of the next character in the current assignment's text.
+        self._position = 0  # The index of the next character in the current assignment's text.
         self.values = dict[str, str | _Fault]()
 
     def assign(self, assignment: Assignment) -> None:

@@ -12,9 +12,14 @@ from typing import Final
 # How much output a caller should keep. The stack traces of Spring have a few hundred lines.
 SEARCHED_LINES: Final = 1_000
 
-_LAST_LINES: Final = 25  # These are always shown, and fit a small terminal.
-_ERRORS_MAX: Final = 5  # Earlier lines with an error to show, enough for a chain of causes.
-_EDGE_LINES: Final = 3  # Kept at each end of a stack trace. Runtimes put the cause at either end.
+# The number of lines at the end that are always shown, which fits a small terminal.
+_LAST_LINES: Final = 25
+
+# The number of earlier lines with an error that are shown, which fits a chain of causes.
+_ERRORS_MAX: Final = 5
+
+# The lines that remain at each end of a stack trace. Runtimes put the cause at either end.
+_EDGE_LINES: Final = 3
 
 _FRAME: Final = re.compile(
     r"""\s*(?:

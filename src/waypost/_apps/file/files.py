@@ -66,11 +66,11 @@ class Configuration(NamedTuple):
 
     source: str
     entries: dict[EntryKey, Written]
-    empty_files: list[Path]  # They have no table, not even an empty one.
-    programs: dict[str, FileProgram]  # By full name.
+    empty_files: list[Path]  # The files that have no table, not even an empty one.
+    programs: dict[str, FileProgram]  # The programs by their full names.
     # The programs that `only` reserves for the other stage. They have no entries.
     excluded: dict[str, FileProgram]
-    namespace: str = ""  # For the names that have none.
+    namespace: str = ""  # The namespace of the names that have none.
     release: ReleaseKeys = ReleaseKeys()
 
 

@@ -42,11 +42,11 @@ from waypost._apps.proxy.outbound.upstreams import services_in
 from waypost._base.protocol.native.applications import MACHINE_REPLICAS_MAX
 from waypost.errors import Invalid
 
-# For a service's own shutdown after a drain that has taken all of its time. With the default drain,
-# the sum is about the 30 s that Kubernetes allows.
+# The time for a service's own shutdown after a drain that has taken all of its time. With the
+# default drain, the sum is about the 30 s that Kubernetes allows.
 _SHUTDOWN_S: Final = 5.0
 
-# For `waypost run` to send its last reports after a worker or a job has ended.
+# How long `waypost run` may take to send its last reports after a worker or a job has ended.
 _EXIT_S: Final = 1.0
 
 
@@ -69,6 +69,8 @@ class _Scope:
         self.from_env_file = from_env_file
         self.environment = environment
         self._added = added or {}
+
+        # The variables of all layers together.
         self.values = {**from_env_file, **environment, **self._added}
 
     @classmethod
@@ -121,7 +123,7 @@ class OutsideAddress(NamedTuple):
 
     variable: str
     origin: str  # Where the variable is set, for messages.
-    host: str  # May be "an unknown host". The rest of the address may be a secret.
+    host: str  # The address's host, or "an unknown host". The rest may be a secret.
 
 
 def outside_addresses(program: FileProgram, environment: Environment) -> dict[str, OutsideAddress]:
@@ -222,7 +224,10 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
 
     from_env_file: dict[str, str]  # The variables that the table names and that only .env has.
     directory: Path
-    data_folder: Path  # For `data = true`. It is beside the file unless systemd provides one.
+
+    # The folder for `data = true`, which is beside the file unless systemd provides one.
+    data_folder: Path
+
     replicas: int
     options: OptionValues
     upstreams: dict[str, str]  # The value of each variable under `upstreams`.

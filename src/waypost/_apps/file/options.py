@@ -32,8 +32,11 @@ lazy from waypost._client.provider.check import Check, ProgramCheck, complete_ch
 # The parsed values of the options that are set, by key. A repeated option has a tuple.
 OptionValues = Mapping[str, Any]
 
-NAME: Final = "NAME"  # Stands for the program's name where an option needs one.
-TIMED_OUT: Final = 124  # The exit code after a job's timeout, which is also that of timeout(1).
+NAME: Final = "NAME"  # The placeholder for the program's name where an option needs one.
+
+# The exit code of `waypost run` after a job's timeout, which is also that of timeout(1).
+TIMED_OUT: Final = 124
+
 _LIBRARIES: Final = sorted({library_of(module) for module in SERVER_PATCHES | CLIENT_PATCHES})
 _STOP_SIGNALS: Final = "TERM", "INT", "QUIT", "HUP", "USR1", "USR2", "WINCH"
 
@@ -44,16 +47,20 @@ class Option(NamedTuple):
     key: str  # The name in a file. The flag has hyphens in place of its underscores.
     type: types.ValueType
     help: str
-    default: str | None = None  # As a user would write it.
+    default: str | None = None  # The default, as a user would write it.
     metavar: str | None = None  # The placeholder in the help, if it is not the name of the type.
-    variable: str | None = None  # The environment variable that `waypost run` uses for the flag.
+
+    # The environment variable that `waypost run` uses in place of the flag.
+    variable: str | None = None
+
     is_repeated: bool = False
     needs: str = ""  # The option without which this one has no effect, or NAME.
     # The other commands that have the option. "worker" stands for workers and jobs.
     also_for: tuple[Literal["register", "proxy", "worker"], ...] = ()
     worker_help: str = ""  # The help for workers and jobs, if the meaning differs for them.
     is_key: bool = True  # False if a file has another way to say the same.
-    # Only a job's table has such an option, so it has no flag.
+
+    # True if only a job's table has the option, so that it has no flag.
     is_only_for_jobs: bool = False
 
     @property
@@ -307,7 +314,7 @@ GROUPS: Final = {
 OPTIONS: Final = {option.key: option for group in GROUPS.values() for option in group}
 OPTIONS[_TIMEOUT.key] = _TIMEOUT
 
-# The option's key for the `field` of an `Invalid` error, where the two differ.
+# Maps the `field` of an `Invalid` error to the option's key, where the two differ.
 _KEYS_OF_FIELDS: Final = {
     "tags": "tag",
     "checks": "check",

@@ -21,7 +21,7 @@ from waypost.errors import did_you_mean
 from waypost.model import qualified
 
 _Programs = Mapping[str, FileProgram]
-_Graph = Mapping[str, set[str]]  # From each program's name to the names of other programs.
+_Graph = Mapping[str, set[str]]  # Maps the name of each program to the names of other programs.
 
 
 def callees_of(program: FileProgram, environment: Environment) -> dict[str, str]:

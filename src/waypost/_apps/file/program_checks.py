@@ -15,7 +15,9 @@ from waypost._base.os.executables import fault_of
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import VARIABLES
 
-_PROBE_S: Final = 0.2  # For a connection on loopback. Windows would take 2 s to refuse one.
+# The timeout for a connection on loopback. Windows would take 2 s to refuse one.
+_PROBE_S: Final = 0.2
+
 _ANY_PORT: Final = "1"  # Stands for $PORT until a replica has its own.
 
 # The variables that a program may get from Waypost, whose values are not known in advance.

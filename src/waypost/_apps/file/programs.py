@@ -33,7 +33,7 @@ from waypost.errors import Invalid
 from waypost.model import qualified, validate_service
 from waypost.model._names import written_name
 
-# A part of a path that means the same in a systemd unit, and on every system.
+# Matches a part of a path that means the same in a systemd unit, and on every system.
 _NAME: Final = re.compile(r"[\w.-]+", re.ASCII)
 
 _PATH_CHARS_MAX: Final = 200  # A whole path becomes one folder's name, which may have 255 bytes.
@@ -48,7 +48,7 @@ _COMMAND_PART: Final = re.compile(
     re.ASCII | re.DOTALL,
 )
 
-# Stands for a variable without a default. It is valid as a password, a path and a port.
+# The stand-in for a variable without a default. It is valid as a password, a path and a port.
 _UNKNOWN: Final = "00000"
 
 ProgramKind = Literal["service", "worker", "job"]
@@ -58,9 +58,11 @@ class Shipped(msgspec.Struct, frozen=True):
     """What ``waypost deploy --from`` knows about a release, beyond the files in its folder."""
 
     variables: dict[str, str]  # The application's variables on this machine, in place of .env.
-    names: tuple[str, ...] = ()  # The names of all its variables.
-    # Before the build, a directory or an executable that it creates may be missing.
+    names: tuple[str, ...] = ()  # The names of all of the application's variables.
+
+    # False before the build, when a directory or an executable that it creates may be missing.
     is_built: bool = True
+
     # The variables of the programs that keep their own in a rollback, by identity.
     kept: dict[str, dict[str, str]] = {}
 
@@ -72,18 +74,21 @@ class Shipped(msgspec.Struct, frozen=True):
 class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     """A program as a file describes it."""
 
-    name: str  # As it is written in the file.
+    name: str  # The name as it is written in the file.
     kind: ProgramKind
     file: Path
     place: str  # The file and the key of the table.
     table: RunTable
-    mtls: str  # The value in the service's table, or "".
+    mtls: str  # The value of `mtls` in the service's table, or "".
     is_canary: bool  # Whether `waypost deploy` starts a new version as a canary.
-    command: tuple[str, ...]  # The words, with their variables.
+    command: tuple[str, ...]  # The words of the command, with their variables.
     # The services that each key of `upstreams` names, by the defaults of its variables.
     upstream_services: dict[str, list[str]]
-    namespace: str = ""  # The one that the file and the environment give to the program, or "".
-    environment: str = ""  # The one that --namespace has selected, or "" for production.
+
+    # The namespace that the file and the environment give to the program, or "".
+    namespace: str = ""
+
+    environment: str = ""  # The environment that `--namespace` has selected, or "" for production.
     shipped: Shipped | None = None
 
     @property

@@ -13,7 +13,7 @@ from waypost._apps.file.variables import check_syntax, names_in
 from waypost._base.protocol.durations import parse_duration
 from waypost.errors import Invalid
 
-# Every build has these variables.
+# The variables that every build has.
 BUILD_VARIABLES: Final = frozenset({"PATH", "HOME", "USER", "PWD", "CACHE_DIRECTORY"})
 
 

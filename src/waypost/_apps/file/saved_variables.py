@@ -21,7 +21,7 @@ from waypost._apps.file.variables import Environment
 
 _MOUNTS: Final = Path("/proc/self/mountinfo")
 
-# The origin of a mount that is named PROGRAM@VERSION.env.
+# Matches the origin of a mount that is named PROGRAM@VERSION.env.
 _SAVED_NAME: Final = re.compile(rb"/[^/]+@[^/]+\.env(//deleted)?\Z")
 
 _ESCAPE: Final = {"'": re.compile(r"\\([\\'])"), '"': re.compile(r"""\\([\\'"abfnrtv])""")}

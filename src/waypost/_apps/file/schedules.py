@@ -13,10 +13,11 @@ INVALID_SCHEDULE: Final = (
     'The schedule is invalid. Write a time such as "03:00" or "Mon *:00", as in systemd.time(7).'
 )
 _CHARACTERS: Final = re.compile(r"[\w *:,./~+-]*", re.ASCII)
-# Five fields, or up to seven as in Quartz, or a nickname. No calendar event has those.
+
+# Matches five fields, or up to seven as in Quartz, or a nickname. No calendar event has those.
 _CRON: Final = re.compile(r"[\d*][\d*/,-]*( [^ :]+){4,6}|@[a-z]+", re.ASCII)
 
-# A "*", a number or a range, with an optional step.
+# Matches `*`, a number or a range, with an optional step.
 _CRON_ITEM: Final = re.compile(r"(?:\*|(\d{1,2})(?:-(\d{1,2}))?)(?:/([1-9]\d?))?", re.ASCII)
 
 _NICKNAMES: Final = {

@@ -39,8 +39,12 @@ from waypost._base.protocol.routing.rollout_plan import RolloutFailureAction, Ro
 from waypost.model._limits import INSTANCES_PER_SERVICE_MAX
 
 _PLAN: Final = RolloutPlan()
-PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")  # Keys of `rollout`.
-CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")  # Keys of `calls`.
+
+# The keys of a `rollout` table whose values are durations.
+PLAN_DURATIONS: Final = ("hold", "warm_up", "stall_timeout", "deadline")
+
+# The keys of a `calls` table whose values are durations.
+CALL_DURATIONS: Final = ("attempt_timeout", "deadline", "wait")
 
 # The options of `waypost run` that are keys of a service's `run` table.
 PROGRAM_OPTIONS: Final = [option for option in OPTIONS.values() if option.is_key]
@@ -74,7 +78,9 @@ INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
 RELEASE_KEYS: Final = "build", "build_timeout", "include"
 
 BUILD_TIMEOUT_S: Final = 1800
-_HAS_VARIABLE: Final = r"\$"  # A text with a variable may stand for a value of another type.
+
+# The pattern for a text with a variable, which may stand for a value of another type.
+_HAS_VARIABLE: Final = r"\$"
 
 Stage = Literal["up", "production"]  # Where a file is used: under `waypost up`, or anywhere else.
 _Names = tuple[str, ...]
@@ -559,10 +565,11 @@ INNER_TABLES: Final[dict[str, type[msgspec.Struct]]] = {
     "rollout": RolloutTable,
 }
 
-# These include the programs, and are listed by the name of their section.
+# The tables of workers and jobs, including their programs, by the name of their section.
 WORKER_AND_JOB_TABLES: Final[dict[str, type[RunTable]]] = {"workers": WorkerTable, "jobs": JobTable}
 
-GRANT_KEYS: Final = _GrantsTable.__struct_fields__  # Both identities and trust rules have these.
+# The keys that both an identity and a trust rule have.
+GRANT_KEYS: Final = _GrantsTable.__struct_fields__
 
 
 def values_of(table: msgspec.Struct) -> dict[str, Any]:

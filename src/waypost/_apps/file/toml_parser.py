@@ -7,9 +7,9 @@ from typing import Any, Final
 
 from waypost.model._limits import REQUEST_BYTES_MAX
 
-# Limits the parts of a dotted key, and arrays and inline tables inside each other. The parser's
-# time and memory grow with the square of a key's length, and its own limits are so high that a file
-# of permitted keys takes gigabytes.
+# The maximum number of parts in a dotted key, and of arrays and inline tables inside each other.
+# The parser's time and memory grow with the square of a key's length, and its own limits are so
+# high that a file of permitted keys takes gigabytes.
 NESTING_MAX: Final = 16
 
 # The closing quotes are optional, because a failed match would be retried at every later quote.

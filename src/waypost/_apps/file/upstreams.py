@@ -21,10 +21,10 @@ from waypost._base.protocol.calls.destinations import full_host_of
 from waypost.errors import Invalid
 from waypost.model._names import written_name
 
-# A service or a host with an optional scheme, as in "orders" or "tcp://db.waypost".
+# Matches a service or a host with an optional scheme, as in "orders" or "tcp://db.waypost".
 _NAME_WITHOUT_PORT: Final = re.compile(r"([a-z][a-z0-9+.-]*://)?(?P<name>[\w./-]+)")
 
-# Each host in a text such as "postgresql://user:secret@db1:5432,db2:5432/shop".
+# Matches each host in a text such as "postgresql://user:secret@db1:5432,db2:5432/shop".
 _HOST_IN_URL: Final = (
     r"(?:^|,)"  # The start of the text, or of an item in a list
     r"(?:[\w+.:-]+://(?:[^/?#]*@)?/?)?"  # Optionally "scheme://", "user:password@" and a third "/"
@@ -34,7 +34,7 @@ _HOST_IN_URL: Final = (
     r"(?![^,?]*@)"  # If an @ follows, the supposed host may be part of a password.
 )
 
-# The host in PostgreSQL's other format, as in "host=db1 dbname=shop".
+# Matches the host in PostgreSQL's other format, as in "host=db1 dbname=shop".
 _HOST_IN_PARAMETER: Final = r"\bhost(?:addr)?=(?P<parameter_host>[\w./-]+)"
 
 _HOST: Final = re.compile(f"{_HOST_IN_URL}|{_HOST_IN_PARAMETER}", re.IGNORECASE)

@@ -16,7 +16,7 @@ _PORT_MAX: Final = 65_535
 _TRUE_WORDS: Final = "true", "t", "yes", "y", "on", "1"
 _FALSE_WORDS: Final = "false", "f", "no", "n", "off", "0"
 
-# A slash, followed by printable ASCII characters other than a space or "*".
+# Matches a slash, followed by printable ASCII characters other than a space or `*`.
 _URL_PATH_REGEX: Final = r"/[!-)+-~]{0,1000}"
 
 _HOST_PATTERN_REGEX: Final = (
@@ -30,10 +30,17 @@ class ValueType(NamedTuple):
     """The syntax of a value."""
 
     name: str  # The word for such a value in the help.
-    parse: Callable[[str], Any]  # Raises ValueError with the problem and its fix.
-    in_file: type = str  # The type of a constant in TOML. A dict stands for KEY=VALUE texts.
-    choices: Sequence[str] = ()  # For shell completion.
-    is_path: bool = False  # Only the program's machine can parse a value that names a file.
+
+    # Converts a text, or raises `ValueError` with the problem and its fix.
+    parse: Callable[[str], Any]
+
+    # The type that a constant has in TOML. A `dict` stands for texts of the form KEY=VALUE.
+    in_file: type = str
+
+    choices: Sequence[str] = ()  # The valid texts, for shell completion.
+
+    # Whether the value names a file, so that only the program's machine can parse it.
+    is_path: bool = False
 
 
 def _parse_boolean(text: str) -> bool:
@@ -131,9 +138,11 @@ TEXT: Final = ValueType("text", str)
 FLAG: Final = ValueType("boolean", _parse_boolean, bool)
 INTEGER: Final = ValueType("integer", _parse_integer, int)
 NUMBER: Final = ValueType("float", _parse_number, float)
-DURATION: Final = ValueType("duration", parse_duration)  # Parses to seconds.
+DURATION: Final = ValueType("duration", parse_duration)  # The parser returns seconds.
 PAIR: Final = ValueType("key=value", parse_pair, dict)
 URL_PATH: Final = ValueType("path", _parse_url_path)
 HOST_PATTERN: Final = ValueType("name", _parse_host_pattern)
-# Parses to a function that returns a TLS context, which trusts what the file has at that time.
+
+# The parsed value is a function that returns a TLS context, which trusts the certificates that the
+# file has at the time of the call.
 CERTIFICATES: Final = ValueType("file", _parse_certificates, is_path=True)

@@ -10,7 +10,7 @@ from typing import Final
 
 from waypost.errors import Invalid
 
-Environment = Mapping[str, str]
+Environment = Mapping[str, str]  # The variables that are set, by name.
 
 ENV_FILE: Final = ".env"
 
@@ -18,7 +18,8 @@ ENV_FILE: Final = ".env"
 SHIPPED_ENV_FILE: Final = "the file that you pass with --env-file"
 
 NAME: Final = re.compile(r"[A-Za-z_]\w*", re.ASCII)
-# Text that may have one level of braces, as the default in ${A:-${B}} has.
+
+# Matches text that may have one level of braces, as the default in `${A:-${B}}` has.
 _TEXT_IN_BRACES: Final = r"(?:[^{}]|\{[^{}]*\})*"
 
 # Matches $$, $NAME and ${NAME}. The group `rest` is the text after a name in braces.

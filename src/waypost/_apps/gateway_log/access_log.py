@@ -28,21 +28,28 @@ from waypost._base.protocol.reports.traffic import bucket_of, upper_bound_s
 from waypost.errors import Invalid
 from waypost.model import validate_service
 
-ROUTERS_MAX: Final = 10_000  # Traefik's routers to remember. Few gateways have more.
-_PROVIDERS: Final = ("http", "consulcatalog")  # Traefik gets Waypost's services through these.
+# The number of Traefik's routers whose service is remembered. Few gateways have more.
+ROUTERS_MAX: Final = 10_000
+
+# The providers through which Traefik gets its services from Waypost.
+_PROVIDERS: Final = ("http", "consulcatalog")
+
 _UPGRADED: Final = 101  # The HTTP status with which a WebSocket begins.
-# Replaces a logged 0.000, which would otherwise look ten times faster than 0.001.
+
+# The latency for a logged 0.000, which would otherwise look ten times faster than 0.001.
 _NGINX_SECONDS_MIN: Final = 0.0005
-# nginx logs this separator after an internal redirect, such as that of `error_page`.
+
+# The separator that nginx logs after an internal redirect, such as that of `error_page`.
 _NGINX_GROUPS: Final = re.compile(r" : ?")
 
 _Value = str | float | None
 
-# Older lines are ignored, because they would look like a burst of traffic now, and could decide a
-# rollout. The limit allows for a log that is flushed every few seconds.
+# The age above which a line is ignored. It allows for a log that is flushed every few seconds. Old
+# lines would look like a burst of traffic now, and could decide a rollout.
 AGE_S_MAX: Final = 30
 
-COUNTERS_MAX: Final = 20_000  # Different results in one period, enough for about 1,000 instances.
+# The number of different results in one period, which is enough for about 1,000 instances.
+COUNTERS_MAX: Final = 20_000
 
 # An attempt's service, address, status and latency bucket, and whether it was retried.
 _Key = tuple[str, str, int | str, int | None, bool]

@@ -12,9 +12,15 @@ from contextlib import suppress
 from typing import Final
 lazy import fcntl
 
-BUFFER_BYTES_MAX: Final = 16 << 20  # Of unprocessed lines: about 20,000 of Traefik's.
-LINE_BYTES_MAX: Final = 256 << 10  # A longer line may be dropped. Only huge headers cause one.
-_READ_BYTES: Final = 1 << 20  # Also the pipe's size, and the most that Linux allows by default.
+# The maximum size of the unprocessed lines, which is about 20,000 of Traefik's.
+BUFFER_BYTES_MAX: Final = 16 << 20
+
+# The length above which a line may be dropped. A line is only longer if it has huge headers.
+LINE_BYTES_MAX: Final = 256 << 10
+
+# The size of one read and of the pipe, which is the most that Linux allows by default.
+_READ_BYTES: Final = 1 << 20
+
 _CHUNK_OVERHEAD_BYTES: Final = 64  # The memory that a chunk uses in addition to its lines.
 
 

@@ -25,7 +25,9 @@ Cause = Literal["caller", "instance", "wait", "deadline"]
 class Ending(NamedTuple):
     """The facts about an attempt that has ended before its response was complete."""
 
-    by: Side  # The side that has ended it. The instance also does so by exceeding a time limit.
+    # The side that has ended the attempt. The instance also ends it by exceeding a time limit.
+    by: Side
+
     has_response: bool  # Whether the caller has received the head of the response.
     upload: Upload = "complete"
     upload_idle_s: float = 0.0  # The time since the latest part of the request was sent.

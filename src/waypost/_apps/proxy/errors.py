@@ -23,9 +23,10 @@ from waypost._base.protocol.access.mutual_tls import CHECK_CLOCKS
 from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.balance.outcome import Outcome
 
-LOG_EVERY_S: Final = 10.0  # Per type of warning, so that failing calls cannot flood the log.
+# The minimum time between warnings of one type, so that failing calls cannot flood the log.
+LOG_EVERY_S: Final = 10.0
 
-# The HTTP status of each type, and the outcome of an attempt that ends with it.
+# The HTTP status of each error type, and the outcome of an attempt that ends with it.
 _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_request_error": (400, "client_error"),
     "http_request_denied": (403, "client_error"),
@@ -43,7 +44,7 @@ _TYPES: Final[dict[str, tuple[int, Outcome]]] = {
     "http_response_timeout": (504, "failed_after_sending"),
 }
 
-# The types whose gRPC status is not UNAVAILABLE.
+# The gRPC status of each error type for which it is not UNAVAILABLE.
 _GRPC_CODES: Final = {
     "http_request_error": "INTERNAL",
     "http_request_denied": "PERMISSION_DENIED",
@@ -73,7 +74,8 @@ _STREAM_ERRORS: Final = {
     "withdrawn": "The proxy has ended this call to an instance, because {}. Call again.",
 }
 
-LINES_MAX: Final = 10  # The different errors of one type that are logged per `LOG_EVERY_S`.
+# The number of different errors of one type that are logged per `LOG_EVERY_S`.
+LINES_MAX: Final = 10
 
 
 class LoopErrors:

@@ -51,7 +51,8 @@ _NOT_IN_TRAILERS: Final = frozenset((
     TARGET, b"content-type", b"expect", b"location", b"origin", b"sec-fetch-site",
 ))  # fmt: skip
 
-_CONTINUE: Final = 100  # This status lets a caller with `Expect: 100-continue` send its body.
+# The interim status that lets a caller with `Expect: 100-continue` send its body.
+_CONTINUE: Final = 100
 
 
 class CallTunnel(Tunnel):
@@ -136,18 +137,25 @@ class Forwarder:
     request: Request
     # Logs an error and removes its details, or None if the caller may see them.
     mask: Callable[[ProxyError], ProxyError] | None = None
-    kept_bytes_max = RETRY_BYTES_MAX  # A gRPC call raises this limit.
+
+    # The largest body that is kept for a retry. A gRPC call raises this limit.
+    kept_bytes_max = RETRY_BYTES_MAX
 
     def __init__(self, caller: ServerStream, handler: Handler) -> None:
         self.caller = caller
         self._handler = handler
-        self.call: Call | None = None  # None once it has ended.
+        self.call: Call | None = None  # The call, or None once it has ended.
+
+        # The attached attempt, or None if there is none at the moment.
         self.attached: Attempt | None = None
-        self.size = 0  # The bytes of the request's body that have arrived.
+
+        self.size = 0  # The number of bytes of the request's body that have arrived.
 
         self.has_whole_upload = False
-        self.is_half_closed = False  # The caller has closed its sending side.
-        self.awaits_continue = False  # The caller sends its body only after the status 100.
+        self.is_half_closed = False  # Whether the caller has closed its sending side.
+
+        # Whether the caller waits for the status 100 before it sends its body.
+        self.awaits_continue = False
 
         # The body so far. It is discarded once an attempt sends more than `kept_bytes_max`.
         self._body: list[bytes] = []
@@ -334,16 +342,25 @@ class Attempt:
     Before the response begins, the call itself reports the outcome, as after ``time_out``.
     """
 
-    _head_part: Part[Response]  # The response's head, which is held until the call accepts it.
-    tunnel: CallTunnel | None = None  # Has taken over both connections after an upgrade.
+    # The part with the head of the response, which is held until the call accepts it.
+    _head_part: Part[Response]
+
+    # The tunnel that has taken over both connections after an upgrade.
+    tunnel: CallTunnel | None = None
 
     def __init__(self, forwarder: Forwarder, instance: ClientStream) -> None:
         self.forwarder = forwarder
         self.instance = instance
-        self.response: Response | None = None  # The head of the final response.
-        self.status = 0  # Its HTTP status, or 0 until it has arrived.
-        self.error: StreamError | None = None
+
+        # The head of the final response, once it has arrived.
+        self.response: Response | None = None
+
+        self.status = 0  # The HTTP status of the final response, or 0 until it has arrived.
+        self.error: StreamError | None = None  # The reason why the stream has failed.
+
+        # Takes the outcome of an accepted response that is still in progress.
         self.open_body: OpenBody | None = None
+
         self.sent_s = 0.0  # When the latest part of the request was sent.
         self._received_s = 0.0  # When the latest part of an unfinished response arrived.
         self.has_whole_response = False

@@ -47,8 +47,12 @@ class Proxy:
         self._ports: list[LocalPort] = []
         self._stopping = Future[None]()
         self._thread = threading.Thread(target=self._run, name="waypost proxy", daemon=True)
-        self.ended = Future[None]()  # Fails with `WaypostError` if the proxy ends by itself.
-        self._is_urgent = False  # A second request to stop ends the wait for calls in flight.
+
+        # A future that fails with `WaypostError` if the proxy ends by itself.
+        self.ended = Future[None]()
+
+        # True after a second request to stop, which ends the wait for calls in flight.
+        self._is_urgent = False
 
     def __enter__(self) -> Self:
         raise_files_max()

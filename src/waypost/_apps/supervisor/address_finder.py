@@ -43,22 +43,28 @@ from waypost._client.lifecycle.sockets import (
 from waypost._client.provider.own_host import may_be_local
 
 PROBE_S: Final = 0.05  # How often to test a known port. Registration waits for a successful test.
-_CONNECT_S: Final = 0.5  # The program's port is on this machine.
 
-# The port may have any protocol. There is no Host header, which Redis would log as an attack.
+# The timeout for a connection to the program's port, which is on this machine.
+_CONNECT_S: Final = 0.5
+
+# The request that tests a port, which may have any protocol. It has no Host header, which Redis
+# would log as an attack.
 _REQUEST: Final = b"GET / HTTP/1.0\r\n\r\n"
 
-# How long a program that is busy loading may take. A silent port is registered this much later.
+# How long a program that is busy loading may take to respond. A silent port is registered this much
+# later.
 _RESPONSE_S: Final = 2.0
 
-_BYTES_MAX: Final = 8192  # Covers a response's headers and its first lines.
+# How much of a response to read, which covers its headers and its first lines.
+_BYTES_MAX: Final = 8192
+
 _METRICS: Final = re.compile(
     rb"^(?i:content-type: *(text/plain; *version=\d|application/openmetrics-text))"
     rb"|^# TYPE \S+ (counter|gauge|histogram|summary|untyped)$",
     re.MULTILINE,
 )
 
-# Between the two scans of a guess, which must agree, as ports open one by one.
+# The time between the two scans of a guess. They must agree, as ports open one by one.
 GUESS_S: Final = 0.3
 
 _NO_PORT: Final = "it has not opened a TCP port."
@@ -189,7 +195,9 @@ async def _reads_metrics(reader: asyncio.StreamReader) -> bool:
 
 class Found(NamedTuple):
     address: Listening
-    is_hidden: bool = False  # The port is open, but scans miss its socket, as with a container.
+
+    # Whether the port is open although scans do not find its socket, as with a container.
+    is_hidden: bool = False
 
 
 class AddressFinder:
@@ -204,7 +212,10 @@ class AddressFinder:
     ) -> None:
         self._server = server
         self._began_s = began_s  # When the server began to start.
-        self._has_address = has_address  # Whether the caller knows the program's address.
+
+        # Returns True while the caller knows the program's address.
+        self._has_address = has_address
+
         # Whether a TCP socket served the chosen port at its first test. None before that test.
         self._was_open_at_first: bool | None = None
         self.metrics_ports = MetricsPorts()

@@ -25,16 +25,19 @@ from waypost._client.lifecycle.sockets import descendants, listeners_of
 NOT_FOUND: Final = 127
 NOT_EXECUTABLE: Final = 126
 
-# How long to wait for the program's child processes after it has exited. This is the default
-# termination grace period of Kubernetes.
+# How long to wait for the program's child processes after the program itself has exited. The value
+# matches the default termination grace period of Kubernetes.
 DESCENDANTS_S: Final = 30.0
 
 
 class Program(Protocol):
     """A handle to a running program."""
 
-    ended: asyncio.Task[int]  # Gives the exit status, or the negated number of the fatal signal.
-    why_killed: str  # Why Waypost has killed it, as a sentence without its subject, or "".
+    # A task whose result is the exit status, or the negated number of the fatal signal.
+    ended: asyncio.Task[int]
+
+    # Why Waypost has killed the program, as a sentence without its subject, or "" if it has not.
+    why_killed: str
 
     @property
     def exit_code(self) -> int:
@@ -65,7 +68,8 @@ class Program(Protocol):
 # Returns whether a program that has exited with status 0 lives on in a daemon that it started.
 GoesOn = Callable[[], Awaitable[bool]]
 
-Stop = Callable[[int], None]  # Asks the program to stop, given the signal that requested the stop.
+# Asks the program to stop. The argument is the number of the signal that requested the stop.
+Stop = Callable[[int], None]
 
 Start = Callable[[GoesOn], Awaitable[Program]]  # Starts a program, or attaches to it.
 
@@ -97,7 +101,10 @@ class _SupervisedProgram:
         self._stop_signal = 0
         # All signals that `end` has sent. Dying from one, except SIGKILL, is not a crash.
         self._stop_requests = set[int]()
-        self._forwarded = set[int]()  # The other signals that were received and passed on.
+
+        # The other signals that this process has received and passed on.
+        self._forwarded = set[int]()
+
         self.why_killed = ""
         self.ended = asyncio.create_task(self._follow())
 

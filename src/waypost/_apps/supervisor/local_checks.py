@@ -44,7 +44,7 @@ class LocalChecks:
         self._prober = Probes(PlainDialer())
         self._statuses = dict[str, str]()
         self.for_nodes = list[Check]()  # The checks to register.
-        self.probes = dict[bytes, Probe]()  # By secret path.
+        self.probes = dict[bytes, Probe]()  # The probe for each secret path.
 
         for check, local in zip(checks, complete_checks(checks, program), strict=True):
             if _has_own_host(check):

@@ -25,11 +25,12 @@ from waypost._client.provider.registration import Registration
 from waypost._client.registry import Registry
 from waypost.model import LoadReport
 
-# Queue lengths change quickly, so the load is read as often as it can be without burdening the
-# server.
+# The interval between two readings of the load. Queue lengths change quickly, so the interval is as
+# short as it can be without burdening the server.
 SCRAPE_S: Final = 0.25
 
-# llama.cpp does not respond while it processes a prompt, and the previous reading is then outdated.
+# The timeout for reading the metrics. llama.cpp does not respond while it processes a prompt, and
+# the previous reading is then outdated.
 SCRAPE_TIMEOUT_S: Final = 2.0
 
 # llama.cpp reads its API keys from this variable. vLLM and SGLang serve metrics without a key.
@@ -52,7 +53,7 @@ def open_requests(metrics: str) -> float | None:
 
 
 class _Reading(NamedTuple):
-    in_flight: float | None  # None if the number of requests could not be read.
+    in_flight: float | None  # The number of requests in flight, or None if it could not be read.
     status: int | None  # The HTTP status, or None if there was no response.
 
 
@@ -60,11 +61,11 @@ class ModelServer:
     """Uses a model server's metrics during its start, while it serves, and during its stop."""
 
     def __init__(self, url: str) -> None:
-        self._url = url  # Of the metrics. It may be only a path at the server's address.
+        self._url = url  # The URL of the metrics, which may be only a path at the server's address.
         self._address = Listening("", 0)
         self.reporting: asyncio.Task[None] | None = None
         self._last_count: float | None = None  # The latest number of requests that could be read.
-        self._problem = ""  # The latest one that was printed.
+        self._problem = ""  # The latest problem that was printed.
 
     async def wait_until_loaded(self, address: Listening) -> None:
         """Wait while the metrics have status 503, which llama.cpp sends until it has its model."""

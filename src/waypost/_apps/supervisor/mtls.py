@@ -51,11 +51,17 @@ from waypost.model import MTLS_KEY, Instance
 lazy from waypost._apps.supervisor.local_checks import LocalChecks
 
 _ANY_PORT: Final = 0  # Lets the system choose a free port.
-_ANY_SOURCE: Final = ""  # Lets the system choose, which gives loopback for a loopback destination.
-_OPENING_S: Final = 0.5  # The wait for further sockets of a program, which opens them one by one.
-_BYPASSES_MAX: Final = 100  # Limits the reported ports, which keeps a report small.
+
+# Lets the system choose a connection's source, which is loopback for a loopback destination.
+_ANY_SOURCE: Final = ""
+
+# How long to wait for further sockets of a program, which opens them one by one.
+_OPENING_S: Final = 0.5
+
+_BYPASSES_MAX: Final = 100  # The number of ports that are reported, which keeps a report small.
 _LOOK_S: Final = 0.5  # How often to check that the program still listens.
-# The pauses between the searches for bypasses grow, as each reads all processes.
+
+# The pauses between the searches for bypasses. They grow, as each reads all processes.
 _SCANS: Final = Backoff(base_ms=500, cap_ms=60_000)
 
 
@@ -63,7 +69,8 @@ class ProxyPort:
     """Opens the socket to which callers connect."""
 
     def __init__(self, port: int | None) -> None:
-        self._port = port  # From --mtls-port. None means the same number as the program's port.
+        # The value of `--mtls-port`. None means the same number as the program's port.
+        self._port = port
 
     def bind(self, host: str, program_port: int) -> socket.socket:
         """Return the proxy's listening socket, or raise ``Invalid`` if that is impossible."""
@@ -273,16 +280,24 @@ class ProtectedServer(ProgramServer):
         self._open_paths = open_paths
         self._is_deployed = is_deployed
         self._is_in_file = is_in_file
-        # With --mtls-port, the proxy has its own port, so a firewall can close the program's.
-        # An exposed main port is then only a warning, and no error.
+
+        # Whether it is only a warning, and no error, if the program's main port is exposed. With
+        # `--mtls-port`, the proxy has its own port, so a firewall can close the program's.
         self._may_be_bypassed = port is not None
+
         self._thread = ProxyThread(expects_enforcement=expects_enforcement)
 
         # The task that controls the proxy
         self._protecting: asyncio.Task[None] | None = None
-        self._wake = asyncio.Event()  # Makes `_protect` check the program without its pause.
+
+        # Makes `_protect` check the program now, instead of after its pause.
+        self._wake = asyncio.Event()
+
         self._is_listening = False
-        self._has_stopped_proxy = False  # After `stop`, the proxy never listens again.
+
+        # Whether `stop` was called, after which the proxy never listens again.
+        self._has_stopped_proxy = False
+
         # The setup with which the proxy last began to listen, or None if it never has.
         self._setup: _Setup | None = None
 

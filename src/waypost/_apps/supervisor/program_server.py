@@ -34,20 +34,25 @@ from waypost._client.provider.registration import Registration
 from waypost.errors import WaypostError
 lazy from waypost._apps.supervisor.model_server import ModelServer
 
-# The pauses between the scans of a running program grow, as each reads all processes.
+# The pauses between the scans of a running program. They grow, as each reads all processes.
 _SCANS: Final = Backoff(base_ms=2_000, cap_ms=60_000)
 
 # How often to check that a server without a hook still listens, which is cheap.
 _WATCH_S: Final = 2.0
 
-_RETRY_SOON_S: Final = PROBE_S  # Between searches, while the address may open at any moment.
-_RETRY_LATER_S: Final = GUESS_S  # Once the program is late, or while its hook is awaited.
+# The pause between two attempts to find the address, while the program may open it any moment.
+_RETRY_SOON_S: Final = PROBE_S
 
-# Scans begin if the hook of a starting server has not stated the address by then.
+# The pause between two attempts once the program is late, or while its hook is awaited.
+_RETRY_LATER_S: Final = GUESS_S
+
+# How long the hook of a starting server may take to state the address, before scans begin.
 _HOOK_TIMEOUT_S: Final = WARN_S
 
-_HOOK_MESSAGE_S: Final = GUESS_S  # The wait for the hook if a scan has found the address first.
-_OTHER_PORTS_MAX: Final = 10  # Keeps the metadata short.
+# How long to wait for the hook's message after a scan has found the address first.
+_HOOK_MESSAGE_S: Final = GUESS_S
+
+_OTHER_PORTS_MAX: Final = 10  # The number of other ports to name, which keeps the metadata short.
 
 
 class _Clues(NamedTuple):
@@ -55,7 +60,9 @@ class _Clues(NamedTuple):
 
     stated: Listening | None
     port: int | None
-    is_starting: bool  # A server with a hook is starting, and has not stated its address yet.
+
+    # Whether a server with a hook is starting, and has not stated its address yet.
+    is_starting: bool
 
     @property
     def is_stated_usable(self) -> bool:
@@ -95,9 +102,12 @@ class ProgramServer(ObservedServer):
     ) -> None:
         super().__init__(settings, listener, secret)
 
-        self._found: Found | None = None  # None while the program's address is unknown.
+        self._found: Found | None = None  # The program's address, or None while it is unknown.
         self._search: asyncio.Task[None] | None = None
-        self._clues: _Clues | None = None  # Of the latest search, or None before the first one.
+
+        # The clues of the latest search, or None before the first one.
+        self._clues: _Clues | None = None
+
         self._finder = AddressFinder(self, self._began_s, lambda: self._found is not None)
         # Present if the program serves a model, as vLLM does, and has metrics at `load_from`.
         self._model_server = ModelServer(load_from) if load_from else None

@@ -52,7 +52,8 @@ from waypost.model._limits import TEXT_CHARS_MAX
 # Matches the time in UTC, which has its own line on a machine in another zone.
 _NEXT_ELAPSE: Final = re.compile(r"(?:Next elapse|\(in UTC\)): \w+ ([\d-]+ [\d:]+) UTC")
 
-_ANALYZE_S: Final = 5.0  # Limits systemd-analyze, which needs milliseconds. Stop signals wait.
+# The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
+_ANALYZE_S: Final = 5.0
 
 # How long the exit waits for a connection, and then for the write, as a deregistration does.
 PATIENCE_S: Final = 1.0
@@ -65,7 +66,8 @@ LEASE_MS: Final = 8_000
 # worker as missing.
 REVIEW_S: Final = 10.0
 
-RETRY_S: Final = 1.0  # After a temporary error. It leaves several attempts within the lease.
+# The pause after a temporary error, which leaves several attempts within the lease.
+RETRY_S: Final = 1.0
 
 
 class TimeLimit:
@@ -76,7 +78,7 @@ class TimeLimit:
         self._timeout_s = value_of(options, "timeout")
         self._drain_s = value_of(options, "drain")
 
-        self.failure = ""  # Says that the job has exceeded its timeout, or is "" if it has not.
+        self.failure = ""  # The message that the job has exceeded its timeout, or "" if it has not.
 
     def watch(self, program: Program, stop: Stop) -> None:
         """Begin to count the time of a program that has just started."""
@@ -157,7 +159,10 @@ class Recorder:
 
         self._has_warned = False
         self._is_stopping = False
-        self._has_ended = False  # Once `end` begins, the program is never recorded as running.
+
+        # Whether `end` has begun, after which the program is never recorded as running.
+        self._has_ended = False
+
         self._task: asyncio.Task[None] | None = None
         self._link: _Link | None = None
         self._opened_s = 0.0  # The event loop's time at which the link was created.

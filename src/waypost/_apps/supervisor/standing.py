@@ -78,21 +78,29 @@ _MOUNT_TABLE: Final = Path("/proc/self/mountinfo")
 
 _ESCAPE: Final = re.compile(rb"\\([0-7]{3})")
 
-START_WAIT_S: Final = 5.0  # A start's wait for a node that has caught up, even in an election.
-CONNECT_S: Final = 2.0  # TCP repeats its attempt once in this time.
+# How long a start waits for a node that has caught up. It allows for an election.
+START_WAIT_S: Final = 5.0
 
-# For a handshake or a response. After this time, TCP retransmits so rarely that a new connection is
-# faster than waiting.
+# How long a node may take to accept a connection. TCP repeats its attempt once in that time.
+CONNECT_S: Final = 2.0
+
+# How long a handshake or a response may take. After that time, TCP retransmits so rarely that a new
+# connection is faster than waiting.
 RESPONSE_S: Final = 3.0
 
-RETRY_S: Final = 0.5  # Before an unreachable or stale node is asked again, which is cheap.
-REFUSED_S: Final = 2.0  # The pause after a refusal is longer, as it has cost a TLS handshake.
+# The pause before an unreachable or stale node is asked again. Such an attempt is cheap.
+RETRY_S: Final = 0.5
 
-# Before a former member is asked again. Its address may be somebody else's by now.
+# The pause after a node's refusal, which is longer because it has cost a TLS handshake.
+REFUSED_S: Final = 2.0
+
+# The pause before a former member is asked again. Its address may be somebody else's by now.
 FORMER_S: Final = 60.0
 
 REPORT_S: Final = 1.0  # How long the report of a failed start may delay the next start.
-LOOK_S: Final = 1.0  # How often a stopped program reads its file. A deploy is waiting for it.
+
+# How often a stopped program reads its file. A deploy is waiting for it to start.
+LOOK_S: Final = 1.0
 
 # Returns the volumes and temporary paths that the program has lost.
 LostPaths = Callable[[], tuple[str, ...]]
@@ -164,7 +172,9 @@ class _Inquiry:
         self._wants_fresh = wants_fresh
         self._tasks: list[asyncio.Task[None]] = []
         self._decided = asyncio.Event()  # Set once any node says "stop", or a fresh node says "go".
-        self.order: _StopOrder | None = None  # The latest "stop" of any node.
+
+        # The latest "stop" of a node, or None if there was none.
+        self.order: _StopOrder | None = None
 
     def __enter__(self) -> Self:
         try:
@@ -385,7 +395,7 @@ class StandingGuard:
     ) -> None:
         self._path = path
         self._server = server
-        self._stop_s = stop_s  # The program is killed if it takes longer to stop.
+        self._stop_s = stop_s  # How long the program may take to stop before it is killed.
         self._lost_paths = lost_paths
         # The reasons to stop the program, of which the first one counts.
         self._reasons = asyncio.Queue[_StopOrder | _Original]()

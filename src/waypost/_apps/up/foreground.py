@@ -36,7 +36,7 @@ from waypost.errors import Invalid
 class _Group(NamedTuple):
     """Variables that the command gets together or not at all, such as a host and its port."""
 
-    key: str  # Where the file has the variables: "env" or "upstreams".
+    key: str  # The key under which the variables are written in the file: "env" or "upstreams".
     values: tuple[tuple[str, str], ...]
 
     @property
@@ -61,9 +61,13 @@ class Foreground:
         all_groups = _distinct_groups(programs)
         unambiguous = _without_conflicts(all_groups)
         self._groups = _without_unusable(unambiguous, command, self._file)
-        # The programs' variables that the command does not get.
+
+        # The names of the programs' variables that the command does not get, because their
+        # definitions conflict or refer to a variable that is not set.
         self.withheld = sorted(_names_in(all_groups) - _names_in(self._groups))
-        self.standby: Standby | None = None  # Without one, `start` needs a new interpreter.
+
+        # A waiting interpreter for the command. Without one, `start` needs a new interpreter.
+        self.standby: Standby | None = None
 
     def start(self, login: str, workspace: Workspace) -> None:
         """Write the job's file, and start ``waypost run`` with ``login`` as its ``$WAYPOST``."""

@@ -14,8 +14,8 @@ from waypost._base.os.terminal import warn
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 
-# The admin identity that the user gets for a second terminal. The command of `waypost up -- CMD`
-# uses it too, and runs as a job of the same name.
+# The name of the admin identity that the user gets for a second terminal. The command of `waypost
+# up -- CMD` uses this identity too, and runs as a job of the same name.
 DEVELOPER: Final = "waypost-up"
 
 

@@ -19,16 +19,18 @@ from time import monotonic
 from typing import Final
 lazy import termios
 
-# Longer lines are split, so an endless one cannot fill the memory.
+# The length at which a line is split, so that an endless line cannot fill the memory.
 _LINE_CHARS_MAX: Final = 64 << 10
 
-# A line without an end, such as a prompt or a progress bar, is shown after this time.
+# How long to wait before showing a line without an end, such as a prompt or a progress bar.
 _UNFINISHED_S: Final = 1.0
 
-_COLUMNS_MIN: Final = 40  # Below this width, wrapped lines read better than a program's own layout.
+# The width below which wrapped lines are easier to read than a program's own layout.
+_COLUMNS_MIN: Final = 40
+
 _STDERR: Final = 2
 _COLOR: Final = re.compile(r"\x1b\[[0-9;:]*m")
-_REDRAW: Final = re.compile(r"\r|\x1b\[[01]?G")  # A move to the first column.
+_REDRAW: Final = re.compile(r"\r|\x1b\[[01]?G")  # Matches a move to the first column.
 _CONTROL: Final = re.compile(
     rf"({_COLOR.pattern})"
     r"|\x1b\[[0-?]*[ -/]*[@-~]?"  # A control sequence, such as a move of the cursor.
@@ -61,7 +63,11 @@ class ProgramOutput:
         self.is_terminal = sys.platform != "win32" and os.isatty(self.descriptor)
         self._lock = threading.Lock()
         self._unfinished = ""  # The text after the latest newline that has not been shown yet.
-        self._due_s = inf  # When to show that text anyway. It is infinite if there is none.
+
+        # When to show the unfinished text even without a newline, or infinity if there is no such
+        # text.
+        self._due_s = inf
+
         # Whether the start of the current line was shown before its newline arrived.
         self._has_shown_start = False
         self._is_open = True

@@ -44,7 +44,9 @@ class Replica:
         self._process: subprocess.Popen[bytes] | Standby | None = None
         self._output: ProgramOutput | None = None
         self._input: int | None = None
-        self.standby: Standby | None = None  # Without one, `start` needs a new interpreter.
+
+        # A waiting interpreter for the replica. Without one, `start` needs a new interpreter.
+        self.standby: Standby | None = None
 
     @property
     def is_running(self) -> bool:

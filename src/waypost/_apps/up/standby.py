@@ -15,7 +15,8 @@ import msgspec
 
 from waypost._base.os.supervision import status_of
 
-_Order = tuple[list[bytes], dict[bytes, bytes]]  # A waiting child's arguments and variables.
+# The arguments and the variables with which a waiting child runs.
+_Order = tuple[list[bytes], dict[bytes, bytes]]
 
 
 class Standby:

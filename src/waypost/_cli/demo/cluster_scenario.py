@@ -26,23 +26,31 @@ from waypost._client.admin import request_cluster
 from waypost.errors import Unavailable, WaypostError
 
 LEDGER: Final = "ledger"
-RATE: Final = 100  # Writes per second, so that pauses can be measured to within 10 ms.
-WRITE_S_MAX: Final = 15.0  # Includes retries. It far exceeds a failover, so no write fails in one.
+
+# The number of writes per second. With one write every 10 ms, pauses can be measured to within 10
+# ms.
+RATE: Final = 100
+
+# The timeout for one write, including retries. The timeout is much longer than a leader failover
+# takes, so writes do not fail during a failover.
+WRITE_S_MAX: Final = 15.0
 
 SERVICE: Final = "hello"
 
-# Short, so that if a failover broke a provider's session, the lease would expire during the demo
-# and a check would fail.
+# The lease duration of the providers. The lease is short, so if a failover broke a provider's
+# session, the lease would expire during the demo and a check would fail.
 LEASE_S: Final = 3
 
-WATCHED_S: Final = 2.0  # How long to observe that the system is stable: hundreds of calls.
+# How long to observe the system to confirm that it is stable. The consumer makes hundreds of calls
+# in this time.
+WATCHED_S: Final = 2.0
 
-# A killed leader's last responses may arrive this late, so writes that are acknowledged within this
-# time do not show that the cluster has recovered.
+# The time after the leader is killed during which its last responses may still arrive. Writes that
+# are acknowledged within this time do not show that the cluster has recovered.
 LAST_RESPONSES_S: Final = 0.02
 
-# A member that lags by this many log entries counts as caught up, because it is always a few behind
-# while writes continue.
+# The number of log entries by which a member may lag and still count as caught up. Some lag must be
+# allowed, because a member is always a few entries behind while writes continue.
 LAG_MAX: Final = 5
 
 # The longest acceptable pause in writes during a failover. It allows several elections on a slow
@@ -63,7 +71,7 @@ class _LedgerWriter:
 
     def __init__(self, registry: waypost.Registry) -> None:
         self._registry = registry
-        self.acknowledged: set[str] = set()  # Instance ids.
+        self.acknowledged: set[str] = set()  # The instance ids of the acknowledged writes.
         self.failed: list[str] = []
         self._times: list[float] = []
         self._is_over = False
@@ -186,10 +194,17 @@ class _ClusterScenario:
         self._processes = processes
         self._addresses = addresses
         self._initial_members = ",".join(f"{name}={addresses[name]}" for name in "abc")
-        self._members: dict[str, DemoProcess] = {}  # The nodes that were started and not replaced.
+
+        # The process of each node that has been started and not replaced.
+        self._members: dict[str, DemoProcess] = {}
+
         self._registry: waypost.Registry
-        self._traffic: Traffic
+        self._traffic: Traffic  # The consumer's continuous calls.
+
+        # Registers instances of the service `LEDGER`, and notes which were acknowledged.
         self._writer: _LedgerWriter
+
+        # Receives the writes to the service `LEDGER` through a watch.
         self._watcher: _LedgerWatcher
 
     async def begin(self) -> None:

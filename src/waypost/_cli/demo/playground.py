@@ -22,9 +22,12 @@ from waypost._cli.demo.screen import DemoScreen
 from waypost._cli.ui import PageServer, RegistryHttp
 from waypost.errors import WaypostError
 
-AWAY_S: Final = 10.0  # A killed node stays down long enough to be seen in the console.
+# How long a killed node stays down before it is restarted. The delay gives the user time to see the
+# outage in the console.
+AWAY_S: Final = 10.0
 
-# For each service: the latency of each instance in milliseconds, and the services that it calls.
+# The services of the sample shop. Each service name maps to a pair: the latency of each instance in
+# milliseconds, and the names of the services that it calls.
 SHOP: Final = {
     "web": ((5, 5), ("orders", "search")),
     "orders": ((20, 20, 70), ("billing", "stock")),

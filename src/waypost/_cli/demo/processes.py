@@ -17,10 +17,21 @@ from typing import Any, Final
 
 from waypost._base.os.threads import run_in_thread
 
-READY_S_MAX: Final = 45.0  # Many Python interpreters may start at once, on a slow machine.
-END_S_MAX: Final = 10.0  # For a provider to deregister and exit, even on a slow machine.
-WAIT_S_MAX: Final = 15.0  # Several times as long as any step is expected to take.
-LAST_LINES: Final = 5  # Of each process's stderr after a failure: the end of a traceback.
+# The startup timeout for a process. The timeout is long, because the demo may start many Python
+# interpreters at the same time on a slow machine.
+READY_S_MAX: Final = 45.0
+
+# How long a provider may take to deregister and exit. The timeout is long so that the demo also
+# passes on slow machines.
+END_S_MAX: Final = 10.0
+
+# The maximum time to wait for a condition in a demo step. The timeout is several times as long as
+# any step is expected to take.
+WAIT_S_MAX: Final = 15.0
+
+# The number of stderr lines to show per process after a failure. Five lines are enough to show the
+# end of a traceback.
+LAST_LINES: Final = 5
 
 
 class DemoFailure(Exception):
@@ -31,7 +42,9 @@ class DemoProcess:
     def __init__(self, name: str, process: subprocess.Popen[bytes]) -> None:
         self.name = name
         self.process = process
-        self.ready: dict[str, Any] = {}  # What the process printed when it became ready.
+
+        # The JSON object that the process printed when it became ready.
+        self.ready: dict[str, Any] = {}
 
 
 class DemoProcesses:

@@ -31,21 +31,37 @@ from waypost.errors import Unavailable
 
 SERVICE: Final = "hello"
 
-# Round robin spreads calls evenly, so uneven shares show a real problem, except in slow start.
+# The demo's load balancing policy. Round robin spreads calls evenly, so uneven shares indicate a
+# real problem, except in slow start.
 POLICY: Final = "round_robin"
 
-LEASE_S: Final = 3  # Short, because one step waits for a full lease.
+# The lease duration of the providers. One step of the demo waits for a full lease period, so a
+# short lease keeps the demo fast.
+LEASE_S: Final = 3
 
 # How soon the consumer must stop calling a killed provider. It is shorter than the lease, so the
 # check passes only if the failure is detected before the lease expires.
 NOTICED_S_MAX: Final = 1.0
 
-WATCHED_S: Final = 2.0  # How long to observe that the system is stable: hundreds of calls.
-SHARE_MIN: Final = 0.4  # Of the calls, for each of two providers. It allows for random variation.
+# How long to observe the system to confirm that it is stable. The consumer makes hundreds of calls
+# in this time.
+WATCHED_S: Final = 2.0
+
+# The minimum fraction of calls that each of the two providers must receive. An even split is 0.5.
+# The threshold is lower to allow for random variation.
+SHARE_MIN: Final = 0.4
+
 VERSION: Final = "1.0"
-ROLLBACK_S_MAX: Final = 60.0  # A rollback usually takes about ten seconds.
-PROXY_CALLS: Final = 50  # Enough to reach every instance that the proxy uses.
-_IDLE_S: Final = 0.1  # This long after its last call, a drained provider is taken to be idle.
+
+# How long to wait for the rollback, which usually takes about ten seconds.
+ROLLBACK_S_MAX: Final = 60.0
+
+# The number of calls through the proxy, which is enough to reach every instance that it uses.
+PROXY_CALLS: Final = 50
+
+# How long after its last call a drained provider is taken to have no calls in flight.
+_IDLE_S: Final = 0.1
+
 NEXT: Final = """
 Next steps:
   waypost serve --data-dir ./registry          Start your own registry
@@ -76,11 +92,13 @@ class _Scenario:
         self._screen = screen
         self._processes = processes
         self._registry_process: DemoProcess
-        # In the order of their starts, without the provider that step 2 kills.
+
+        # The providers in the order of their starts, without the one that step 2 kills.
         self._providers: list[DemoProcess] = []
+
         self._registry: Registry
-        self._service: Service
-        self._traffic: Traffic
+        self._service: Service  # The consumer's view of the providers.
+        self._traffic: Traffic  # The consumer's continuous calls, with a sample for each call.
         (self._port,) = free_ports(1)  # The registry needs the same port after its restart.
         self.server = ""  # The registry's address, once it has started.
 

@@ -13,10 +13,20 @@ from rich.text import Text
 
 from waypost._cli.demo.traffic import Traffic
 
-WINDOW_S: Final = 1.0  # For call rates and shares. The label "in the last second" must match.
-_FRAME_S: Final = 0.1  # On a terminal. Ten frames per second look smooth and cost little CPU.
-_LINE_S: Final = 1.0  # In a pipe. It equals WINDOW_S, so each call is in exactly one summary.
-_BAR_CELLS: Final = 40  # The bar and its labels fit on an 80-column terminal.
+# The period over which call rates and traffic shares are computed. If you change this value, also
+# update the label "in the last second" in the display.
+WINDOW_S: Final = 1.0
+
+# The refresh interval on a terminal. Ten frames per second look smooth and cost little CPU.
+_FRAME_S: Final = 0.1
+
+# The interval between traffic summaries when the output is piped. The interval equals `WINDOW_S`,
+# so each call is counted in exactly one summary.
+_LINE_S: Final = 1.0
+
+# The width of a full traffic bar in characters. At this width, the bar and its labels fit on an
+# 80-column terminal.
+_BAR_CELLS: Final = 40
 
 
 class DemoScreen:

@@ -18,9 +18,15 @@ from waypost._base.net.host_port import join_host_port
 from waypost._client.consumer.service_handle import Service
 from waypost.errors import WaypostError
 
-WORKERS: Final = 4  # With several, calls are likely to be in flight when a provider is killed.
-PAUSE_S: Final = 0.01  # After each call, which limits traffic to a few hundred calls per second.
-CALL_S_MAX: Final = 2.0  # A loopback call takes far less, even on a busy machine.
+# The number of tasks that call the service concurrently. With several tasks, some calls are likely
+# to be in flight when a provider is killed.
+WORKERS: Final = 4
+
+# The pause after each call, which limits traffic to a few hundred calls per second.
+PAUSE_S: Final = 0.01
+
+# The timeout for one call. A loopback call takes far less time than this, even on a busy machine.
+CALL_S_MAX: Final = 2.0
 
 
 class Sample(msgspec.Struct, frozen=True, gc=False):
@@ -29,7 +35,7 @@ class Sample(msgspec.Struct, frozen=True, gc=False):
     began: float
     ended: float
     instance: str  # The id of the called instance, or "" if none was available.
-    error: str  # Empty if the call succeeded.
+    error: str  # The error message, or empty if the call succeeded.
 
 
 class Traffic:

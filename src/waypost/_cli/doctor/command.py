@@ -42,7 +42,8 @@ from waypost._client.settings.extras import require_server
 from waypost._server.pki.private_files import replace_private
 from waypost.errors import Denied, TimedOut, Unauthenticated, WaypostError
 
-# The timeout for a node's part. It is long, because an overloaded node is of most interest.
+# The timeout for fetching a node's part. It is long, because an overloaded node is of most
+# interest.
 _PART_S: Final = 15.0
 
 _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red"}
@@ -107,8 +108,11 @@ def doctor(
 
 
 class _Target(NamedTuple):
-    members: str | None  # The nodes to query, as in --cluster, or None if none is known.
-    registry: ConnectionString | None  # Supplies the credentials.
+    # The nodes to query, in the format of `--cluster`, or None if no node is known.
+    members: str | None
+
+    # The connection string that supplies the credentials, if there is one.
+    registry: ConnectionString | None
 
 
 def _target(cluster: str | None, data_dir: Path | None, secret_file: str | None) -> _Target:

@@ -4,7 +4,8 @@ from typing import Literal
 
 import msgspec
 
-# "note" is informational, "poor" works but is likely to cause problems, and "bad" must be fixed.
+# The severity of a finding. `note` is informational, `poor` works but is likely to cause problems,
+# and `bad` must be fixed.
 State = Literal["good", "note", "poor", "bad"]
 
 
@@ -12,4 +13,4 @@ class Finding(msgspec.Struct, frozen=True):
     check: str
     state: State
     what: str
-    remedy: str = ""  # Empty if there is no fix to suggest.
+    remedy: str = ""  # The suggested fix, or empty if there is none.

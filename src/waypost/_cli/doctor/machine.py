@@ -17,25 +17,45 @@ from waypost._cli.doctor.findings import Finding
 from waypost.errors import CorruptData, WaypostError
 lazy from waypost._server.cluster.inspection import inspect_directory
 
-FSYNC_GOOD_MS: Final = 10.0  # The limit for the p99 latency, which etcd recommends too.
+# The highest p99 fsync latency that is still rated "good". etcd recommends the same limit.
+FSYNC_GOOD_MS: Final = 10.0
 
-# The limit for the median latency. It equals the election timeout, so on a slower disk, the syncs
-# dominate every failover.
+# The median fsync latency above which a disk is rated "bad". The value equals the election timeout,
+# so on a slower disk, the syncs dominate every failover.
 FSYNC_BAD_MS: Final = 150.0
 
-FSYNCS: Final = 100  # A 99th percentile needs at least 100 samples.
-FSYNC_BYTES: Final = 4096  # About the size of a small append to the log.
+# The number of fsync calls to time. At least 100 samples are needed for a 99th percentile.
+FSYNCS: Final = 100
 
-# The limit for scheduling delays is a third of the election timeout. With longer ones, a leader
-# occasionally sends its heartbeats too late and loses its leadership.
+# The size of each test write, which is about the size of a small append to the log.
+FSYNC_BYTES: Final = 4096
+
+# The longest scheduling delay that is still rated "good". The value is a third of the election
+# timeout. With longer delays, a leader occasionally sends its heartbeats too late and loses its
+# leadership.
 STALL_GOOD_MS: Final = 50.0
 
-FREE_BAD: Final = 256 << 20  # Bytes of free disk space, which hold only 16 log segments.
-FREE_POOR: Final = 2 << 30  # Warns the operator well before the disk is full.
-FILES_BAD: Final = 1_024  # Linux's traditional limit on open files.
-FILES_POOR: Final = 65_536  # The recommended limit, as each client connection uses a file.
+# The amount of free disk space below which a disk is rated "bad". This much space holds only 16 log
+# segment files.
+FREE_BAD: Final = 256 << 20
+
+# The amount of free disk space below which a disk is rated "poor". The threshold is high enough to
+# warn the operator well before the disk is full.
+FREE_POOR: Final = 2 << 30
+
+# The open-file limit below which a system is rated "bad". The value is the traditional Linux
+# default.
+FILES_BAD: Final = 1_024
+
+# The recommended open-file limit. The limit must be high, because each client connection uses one
+# file descriptor.
+FILES_POOR: Final = 65_536
+
 _NAPS: Final = 50
-_NAP_S: Final = 0.005  # Each sleep in the test of scheduling delays, which takes about 0.25 s.
+
+# The duration of each sleep in the test that measures scheduling delays. With this duration, the
+# whole test takes about a quarter of a second.
+_NAP_S: Final = 0.005
 
 
 def check_clock() -> list[Finding]:

@@ -27,14 +27,16 @@ from waypost._cli.doctor.findings import Finding, State
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost.errors import Unauthenticated, WaypostError
 
-TIMEOUT_S: Final = 2.0  # Short, so that an unreachable member does not hold up the report.
+# The timeout for querying a cluster member. The timeout is short so that an unreachable member does
+# not hold up the report.
+TIMEOUT_S: Final = 2.0
 
-# The longest good round trip is a third of the election timeout. With a higher latency, heartbeats
-# may arrive too late to prevent an election.
+# The longest round-trip time to a member that is still rated "good". The value is a third of the
+# election timeout. With a higher latency, heartbeats may arrive too late to prevent an election.
 SLOW_MS: Final = 50.0
 
-# HTTPS certificates are backdated by one day, so a machine whose clock is further behind rejects a
-# new certificate as not yet valid.
+# The clock skew above which a member is rated "bad". HTTPS certificates are backdated by one day. A
+# machine whose clock is more than a day behind rejects a new certificate as not yet valid.
 CLOCK_BAD_S: Final = 86_400
 
 
@@ -44,10 +46,15 @@ class Seen(msgspec.Struct, frozen=True):
     name: str
     address: str
     status: NodeStatus | None = None
-    cluster: ClusterState | None = None  # The member's view, or None if it gave none.
+
+    # The member's view of the cluster, or None if it did not give one.
+    cluster: ClusterState | None = None
+
     ms: float = 0.0  # The response time of the status request.
     unready_reason: str = ""  # Why the member could not be queried, if `status` is None.
-    security: tuple[Finding, ...] = ()  # About our token, and the member's clock and certificate.
+
+    # The findings about our token, and about the member's clock and HTTPS certificate.
+    security: tuple[Finding, ...] = ()
 
 
 def parse_members(text: str) -> dict[str, Address]:

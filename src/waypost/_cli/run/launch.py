@@ -53,7 +53,7 @@ _VARIABLES: Final = {"version": VERSION_VARIABLE, "zone": ZONE_VARIABLE}
 # because `waypost.pth` takes an empty value for a process outside `waypost run`.
 _NO_SERVICE: Final = " "
 
-# Tells our `sitecustomize` that the program's own Python does not need Waypost.
+# The variable that tells our `sitecustomize` that the program's own Python does not need Waypost.
 _OPTIONAL_VARIABLE: Final = "_WAYPOST_OPTIONAL"
 
 
@@ -61,8 +61,8 @@ class Launch(NamedTuple):
     """A program that is ready to start."""
 
     command: Sequence[str]
-    env: Mapping[str, str]  # Added to the program's environment.
-    directory: Path | None  # None inherits the working directory of this process.
+    env: Mapping[str, str]  # The variables to add to the program's environment.
+    directory: Path | None  # The working directory, or None to inherit that of this process.
     upstreams: Sequence[Upstream]
 
     @property

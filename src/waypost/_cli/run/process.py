@@ -75,11 +75,17 @@ type _FileEntry = LocalProgram
 class Invocation(NamedTuple):
     """The program that ``waypost run`` was asked to run, and its settings."""
 
-    service: str | None  # None if the program only calls services, and is not registered.
+    service: str | None  # The name to register, or None if the program only calls services.
     command: Sequence[str]
-    options: Mapping[str, Any]  # Including the values of --server and --namespace.
-    stop_signal: int  # 0 without --stop-signal.
-    file_entry: _FileEntry | None = None  # None without --file.
+
+    # The program's options, with the values of `--server` and `--namespace`.
+    options: Mapping[str, Any]
+
+    stop_signal: int  # The number of `--stop-signal`, or 0 if the option is not set.
+
+    # The entry of `--file` that describes the program, or None without that option.
+    file_entry: _FileEntry | None = None
+
     # The file in which a deploy accepts the program's version, or None for a run by hand.
     confirmation: Path | None = None
 

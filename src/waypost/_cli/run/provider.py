@@ -90,8 +90,10 @@ class RegisterCommand(_Command):
     def __init__(self, settings: InstanceSettings, ready_socket: socket.socket | None) -> None:
         server = Server(settings, Listening("", settings.get("port")))
         super().__init__(server, ready_socket)
-        # Without a lease, the command can exit after registering the instance.
+
+        # Whether the instance has no lease, so that the command can exit after registering it.
         self._is_permanent = settings.get("ttl") == 0
+
         self._error: WaypostError | None = None
 
     async def run(self) -> None:
@@ -146,7 +148,10 @@ class RunCommand(_Command):
     ) -> None:
         super().__init__(server, ready_socket)
         self._server = server
-        self._stop_signal = stop_signal  # With 0, the program gets the signal that we received.
+
+        # The signal that stops the program, or 0 to pass on the one that this process has received.
+        self._stop_signal = stop_signal
+
         self._is_deployed = is_deployed
         self._is_program_stopping = False
         self._has_registered = False

@@ -59,7 +59,10 @@ from waypost.errors import StorageFailed, WaypostError
 lazy from waypost._cli.port_holder import listen_problem
 
 LOOPBACK: Final = "127.0.0.1"
-STOP_S_MAX: Final = 15.0  # Must be below the 30 s after which Kubernetes sends SIGKILL by default.
+
+# The timeout for a graceful shutdown. Kubernetes sends SIGKILL after 30 s by default, so the
+# timeout must be shorter than that.
+STOP_S_MAX: Final = 15.0
 
 
 def _members(text: str) -> dict[str, str]:

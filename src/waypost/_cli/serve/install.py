@@ -43,12 +43,14 @@ from waypost._server.cluster.data_directory import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
 from waypost.errors import Rejected, WaypostError
 
-READY_S: Final = 60.0  # For a node to start and join. It covers three attempts to redeem an invite.
+# How long a node may take to start and join. It covers three attempts to redeem an invite.
+READY_S: Final = 60.0
 
-# The wait for a node of a new --cluster, whose other members may start much later.
+# How long to wait for a node of a new `--cluster`, whose other members may start much later.
 _FORMING_S: Final = 10.0
 
-_POLL_S: Final = 0.2  # Well below the unit's RestartSec.
+# The time between two looks at a starting node. It is well below the unit's `RestartSec`.
+_POLL_S: Final = 0.2
 
 # The options that cannot be installed, each with the rest of its error message.
 _REFUSED: Final = {

@@ -27,7 +27,9 @@ DNS_PORT: Final = 8600
 _LABEL: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_-]{0,61}[A-Za-z0-9])?")
 _HOST_NAME: Final = re.compile(r"[A-Za-z0-9_]([A-Za-z0-9_.-]{0,251}[A-Za-z0-9_.])?")
 _FILE: Final = click.Path(exists=True, dir_okay=False)
-_LIMIT_END: Final = 1 << 53  # Limits must be below this, up to which a float holds all integers.
+
+# Every limit must be below this number, up to which a float represents all integers exactly.
+_LIMIT_END: Final = 1 << 53
 
 
 def read_address(text: str) -> tuple[str, int]:
@@ -313,7 +315,7 @@ _HELP_GROUPS: Final = {
     "--etcd-password-file",
 }
 
-# By the name of the extension's API.
+# The options that each extension adds to `serve`, by the name of its API.
 _EXTENSION_OPTIONS: Final[dict[str, Sequence[click.Option]]] = {
     name: extensions.load(name, api.options)
     for name, api in extensions.apis().items()

@@ -48,10 +48,14 @@ from waypost.model import NO_PORT, Instance
 lazy from waypost._cli.up.registry import LocalRegistry
 
 FAILED: Final = 1  # The exit code if a program has failed or was never ready.
-_BUSY_POLL_S: Final = 0.02  # While replicas start or stop.
-_IDLE_POLL_S: Final = 0.2  # While the application runs.
-_WORKER_START_S: Final = 1.0  # A worker has no port, so it counts as started after this time.
-_REMINDER_S: Final = 5.0  # Between two lines about the programs that are still awaited.
+_BUSY_POLL_S: Final = 0.02  # How often to look at the replicas while they start or stop.
+_IDLE_POLL_S: Final = 0.2  # How often to look at the replicas while the application runs.
+
+# How long a worker must run to count as started. It has no port that could show that.
+_WORKER_START_S: Final = 1.0
+
+# The time between two lines about the programs that the command is waiting for.
+_REMINDER_S: Final = 5.0
 
 _COLORS: Final = "cyan", "green", "yellow", "magenta", "blue"
 
@@ -215,14 +219,18 @@ class _Application:
         }
         self._own_label = click.style("waypost".ljust(width), bold=True)
 
-        # A replica gets its free port unless its program has a fixed one.
+        # A free port for each replica, which it gets unless its program has a fixed one.
         self._ports = dict(zip(replicas, free_ports(len(replicas)), strict=True))
-        self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
-        self._reminded_s = time.monotonic()  # The start of the pause between "Waiting for" lines.
 
-        # The handler only records the signals. The first begins an orderly stop, and a further one
-        # kills the processes.
+        self._env = {"PYTHONUNBUFFERED": "1", **os.environ}
+
+        # When the pause before the next "Waiting for" line began.
+        self._reminded_s = time.monotonic()
+
+        # The stop signals that have arrived. The handler only records them. The first one begins an
+        # orderly stop, and a further one kills the processes.
         self._signals = list[int]()
+
         for number in (*signals.STOP, *signals.HANGUP):
             is_ignored = signal.getsignal(number) == signal.SIG_IGN  # As under nohup.
             if number == signal.SIGINT or not is_ignored:

@@ -18,7 +18,8 @@ lazy from waypost.integrations._options import HookOptions, conceal_registry, va
 lazy from waypost.model import validate_service
 
 _name: str | None = None  # The first service name that was passed. A later call cannot change it.
-# Those of all calls so far. The patches read them when a server starts.
+
+# The options of all calls so far. The patches read them when a server starts.
 _options: dict[str, Any] = {}
 
 

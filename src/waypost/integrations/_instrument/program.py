@@ -7,7 +7,8 @@ from waypost._base.connection_files import ADDRESS_VARIABLE, retain_connection_f
 from waypost.integrations._instrument import install_patches
 from waypost.integrations._patches import install_on_import
 
-# Holds the service name, or a space if the program serves nothing. waypost.pth also reads it.
+# The variable with the service name, or with a space if the program serves nothing. `waypost.pth`
+# also reads it.
 RUN_VARIABLE = "_WAYPOST_RUN"
 
 _OPENTELEMETRY = "opentelemetry.instrumentation.auto_instrumentation"

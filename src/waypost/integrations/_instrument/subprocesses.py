@@ -16,7 +16,8 @@ from waypost._base.connection_files import (
     retain_connection_file,
 )
 
-_CLOSE_FDS_INDEX: Final = 7  # In a call of `Popen`. `env` and `pass_fds` come later.
+# The position of `close_fds` in a call of `Popen`. `env` and `pass_fds` come later.
+_CLOSE_FDS_INDEX: Final = 7
 
 
 def install(module: Any) -> None:

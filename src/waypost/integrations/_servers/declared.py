@@ -32,11 +32,17 @@ from waypost.integrations._servers.hooking import (
 )
 lazy from waypost.integrations._servers.uwsgi import closes_without_notice, observe_uwsgi
 
-_UNKNOWN_LIBRARY: Final = ""  # An observer reports this for a server that has no patch.
-_FIRST_PAUSE_S: Final = 0.1  # Before the first look at the hook's port.
-_PAUSE_GROWTH: Final = 1.1  # Each pause is longer, because a script may never serve.
+# The name that an observer reports for the library of a server that has no patch.
+_UNKNOWN_LIBRARY: Final = ""
+
+_FIRST_PAUSE_S: Final = 0.1  # The pause before the first look at the hook's port.
+
+# The factor by which each further pause is longer, because a script may never serve.
+_PAUSE_GROWTH: Final = 1.1
+
 _PAUSE_S_MAX: Final = 2.0
-# After this many looks, a process counts as a script. They outlast any start of a server.
+
+# The number of looks before a process counts as a script. They outlast any start of a server.
 _WARNING_LOOKS: Final = 8
 
 
@@ -70,12 +76,18 @@ class AppHook(Hook):
         super().__init__(name, options)
         self.pid = os.getpid()
         self.on_served = self._hand_over_to_patch
-        self.arguments = name, options, read_variables()  # By these, `declare` finds the hook.
+
+        # The name, options and environment variables, by which `declare` finds the hook.
+        self.arguments = name, options, read_variables()
+
         # Whether the server closes each connection without telling its client.
         self.must_announce_close = False
         self._observer: Observer | None = None
-        # Set by `note_startup` or `on_served`, which ends the thread that looks at the sockets.
+
+        # Set when a server announces itself, through `note_startup` or `on_served`. That ends the
+        # thread that looks at the process's sockets.
         self._has_server = Flag()
+
         self._is_patched = False
         declared_hooks.append(self)
 

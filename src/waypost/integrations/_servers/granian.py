@@ -29,7 +29,7 @@ from waypost.integrations._servers.hooking import (
     wrap,
 )
 
-# Those of granian 3.
+# The factories of granian 3.
 _FACTORIES: Final = {
     "granian.asgi.impl": (
         "AsyncIOLifespanProtocol",
@@ -40,7 +40,7 @@ _FACTORIES: Final = {
     "granian.wsgi.impl": ("ThreadingWSGIApp", "GeventWSGIApp"),
 }
 
-# Those of granian 2, which each of its server modules imports.
+# The factories of granian 2, which each of its server modules imports.
 _OLD_FACTORIES: Final = ("LifespanProtocol", "_asgi_call_wrap", "_wsgi_call_wrap")
 
 

@@ -20,7 +20,8 @@ from waypost._client.lifecycle.sockets import Listening
 from waypost.errors import WaypostError
 from waypost.integrations._patches import automatic, warn
 
-declared_hooks: Final[list[Hook]] = []  # Of all HTTP applications in this process, oldest first.
+# The declared hooks of all HTTP applications in this process, oldest first.
+declared_hooks: Final[list[Hook]] = []
 
 # Modules that start an application for a test, in some cases on a real port.
 _TEST_CLIENTS: Final = (

@@ -23,7 +23,9 @@ from waypost.integrations._servers.hooking import ObservedRun, addresses_of, ann
 
 class _Server(NamedTuple):
     observed: ObservedRun
-    addresses: list[Listening]  # Empty until the sockets have been created.
+
+    # The addresses of the sockets, or an empty list until they have been created.
+    addresses: list[Listening]
 
 
 # The server of the current task.

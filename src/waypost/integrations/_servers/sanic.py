@@ -38,7 +38,8 @@ _STARTING: Final = (None, "IDLE", "STARTING", "STARTED")
 _MANAGER_S: Final = 0.2  # Twice the interval at which the manager looks at its workers' states.
 
 _observers: Final[dict[Hook, Observer]] = {}
-# By hook, and by the id of Sanic's request object.
+
+# The requests in progress, by hook and by the id of Sanic's request object.
 _running: Final[dict[tuple[Hook, int], MeasuredRequest]] = {}
 
 

@@ -39,11 +39,18 @@ class ConnectionGroup:
     def __init__(self, instance: Instance, destination: Destination) -> None:
         self.destination = destination
         scheme = "https" if destination.uses_tls else "http"
+
+        # The URL with the instance's address, to which aiohttp connects.
         self.origin = URL(f"{scheme}://{Address(destination.host, destination.port)}", encoded=True)
-        self.target = target_of(instance.service, instance.host, instance.port)  # `TARGET_HEADER`
+
+        # The value of the `TARGET_HEADER` for the instance.
+        self.target = target_of(instance.service, instance.host, instance.port)
+
+        # What is known about the server's handling of idle connections.
         self.reuse = reuse_of(destination.host, destination.port)
+
         self.is_closed = False
-        self.connections: dict[Any, Connection] = {}  # The latest one of each protocol.
+        self.connections: dict[Any, Connection] = {}  # The latest `Connection` of each protocol.
 
     def is_busy(self) -> bool:
         # aiohttp sets ``Connection.protocol`` to None when a request releases its connection.
@@ -76,7 +83,7 @@ class ConnectionState(msgspec.Struct):
     endpoint: TrackedEndpoint
     responded_s: float = inf  # The time of the latest response, or infinity if there has been none.
     was_chunked: bool = False
-    chunked_content_type: str = ""  # Of the latest chunked response.
+    chunked_content_type: str = ""  # The content type of the latest chunked response.
 
     def has_instance_left(self) -> bool:
         return self.instances.find(self.endpoint.id) is not self.endpoint
@@ -118,10 +125,17 @@ class Attempt(msgspec.Struct):
     call: AsyncCall[Any]
     endpoint: TrackedEndpoint
     url: URL
-    group: ConnectionGroup  # As of the start of the attempt. It may be closed and replaced later.
-    timer: asyncio.Timeout | None = None  # Limits the wait for the start of the response.
+
+    # The instance's group at the start of the attempt. It may be closed and replaced later.
+    group: ConnectionGroup
+
+    # The time limit for the start of the response, if the attempt has one.
+    timer: asyncio.Timeout | None = None
+
     has_requested_connection: bool = False
-    connection_state: ConnectionState | None = None  # None until the attempt has a connection.
+
+    # The state of the connection, once the attempt has one.
+    connection_state: ConnectionState | None = None
 
     def restart_timer(self) -> None:
         """Make the attempt's time limit count from now."""

@@ -27,10 +27,10 @@ def install(module: Any) -> None:
 
 class _Runner(NamedTuple):
     observed: ObservedRun
-    addresses: list[Listening]  # Of the runner's sites that have started so far.
+    addresses: list[Listening]  # The addresses of the runner's sites that have started so far.
 
 
-# For each `AppRunner` between its setup and its cleanup.
+# The state of each `AppRunner` between its setup and its cleanup.
 _running: Final[dict[object, _Runner]] = {}
 
 

@@ -17,8 +17,10 @@ import aiohttp
 from waypost._client.calls.mutual_tls import MutualTls
 from waypost._client.consumer.spares import RECORD_BYTES, Spares, TlsConnection, frames_of
 
-_FULL_BYTES: Final = 64 << 10  # With more unsent output, the protocol must pause, as in asyncio.
-# After this many reads of one frame, the loop's other connections get a turn.
+# The unsent output above which the protocol must pause, as in asyncio.
+_FULL_BYTES: Final = 64 << 10
+
+# The number of reads of one frame after which the loop's other connections get their turn.
 _READS_MAX: Final = 16
 
 _WOULD_BLOCK: Final = ssl.SSLWantReadError, ssl.SSLWantWriteError

@@ -180,10 +180,15 @@ class DeferredCall:
         """Schedule the RPC. ``perform`` carries it out once ``_run_rpc`` has found the service."""
         self._deadline_s = None if timeout_s is None else monotonic() + timeout_s
         loop = asyncio.get_running_loop()
+
+        # The coroutine that carries out the RPC.
         self._work = _run_rpc(method, request, self._deadline_s, options, perform)
+
         self._runner: asyncio.Task[Any] | None = None
-        # For a unary call, the result is gRPC's call object and the response.
+
+        # The result of `_work`. For a unary call, that is gRPC's call object and the response.
         self._outcome: asyncio.Future[Any] = loop.create_future()
+
         self._scheduled_start = loop.call_soon(self._run_in_new_task)
 
     def __await__(self) -> Generator[Any, None, Any]:

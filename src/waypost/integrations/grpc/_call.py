@@ -221,7 +221,8 @@ class StreamOrFuture:
 
     _attempt: StartedCall | None = None
     _unreachable: TrackedEndpoint | None = None  # The latest instance whose connection has failed.
-    # Every instance failed to connect, so the call is opened only to get gRPC's error.
+
+    # Whether every instance failed to connect, so the call is opened only to get gRPC's error.
     _has_given_up = False
 
     def __init__(self, call: GrpcCall) -> None:

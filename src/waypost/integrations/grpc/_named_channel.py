@@ -28,7 +28,8 @@ from waypost._client.consumer.service import LiveService
 from waypost.integrations.grpc._internals import layers_of
 from waypost.model import Instance, dotted_name, validate_service
 
-# While waiting for an instance. A poll only reads memory, so it is cheap.
+# The polling interval while waiting for an instance to become available. Each poll only reads local
+# memory, so frequent polling is cheap.
 STATE_POLL_S: Final = 0.05
 
 Options = Sequence[tuple[str, Any]]
@@ -103,14 +104,21 @@ class NamedChannel:
         validate_service(name)
         name = name.lower()
         candidates = candidates_of(name)
+
+        # The name of the service, without a domain such as ".waypost".
         self.name = candidates[0].service if candidates else name
+
         if self.name == name:  # It is a plain service name, such as "orders".
+            # The key under which the router finds the service. Its suffix tells the router that it
+            # cannot be an ordinary host.
             self.host = name + LITERAL
         else:  # The name is a DNS name. Replace its domain with ".waypost".
             self.host = name.rpartition(".")[0] + SUFFIX
 
         self.router = router_of(balancer)
         self.is_closed = False
+
+        # The name as a valid host name, which is the default name for TLS.
         self._authority = dotted_name(name.removeprefix("/")).replace("/", ".")
 
         self.needs_tls = credentials is not None
@@ -122,7 +130,9 @@ class NamedChannel:
         self._sub_keywords = more
 
         self.subs = InstancePools(self._open_sub_channel)
-        self.method_classes: dict[str, Callable[..., Any]]  # By kind. A subclass sets it.
+
+        # The class of the callable for each kind of method. A subclass sets it.
+        self.method_classes: dict[str, Callable[..., Any]]
 
     def _open_sub_channel(self, instance: Instance, to: Destination) -> SubChannel:
         """Open a subchannel. The user's options replace ``defaults``, but not ``overrides``."""

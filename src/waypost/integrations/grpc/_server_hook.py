@@ -32,7 +32,8 @@ from waypost.integrations.grpc._internals import handlers_of
 # trailer. The text is sent as well, because Python clients cannot access the binary trailer.
 ORCA_KEY: Final = "endpoint-load-metrics"
 
-# An `OrcaLoadReport` protobuf message with fields 1, 6 and 7, each a one-byte tag and a double.
+# The binary layout of an `OrcaLoadReport` protobuf message with fields 1, 6 and 7. Each field is
+# encoded as a one-byte tag followed by a double.
 _ORCA: Final = struct.Struct("<BdBdBd")
 
 _CPU_TAG: Final = 0x09
@@ -44,7 +45,8 @@ _DEADLINE_S_MAX: Final = 1e12
 
 _FAILURES: Final = {code: code.name for code in grpc.StatusCode if code is not grpc.StatusCode.OK}
 
-_TARGET_PREFIX: Final = f"{TARGET_HEADER}/"  # Precedes the target of the call in a user agent.
+# The text in a user agent that precedes the target of the call.
+_TARGET_PREFIX: Final = f"{TARGET_HEADER}/"
 
 # The time for the calls that remain after the drain. Together with the default drain of 25 s, it
 # fits into the 30 s that Kubernetes allows for a stop.
@@ -261,7 +263,7 @@ class Rejecter(grpc.GenericRpcHandler):
     """
 
     def __init__(self, *, is_async: bool) -> None:
-        self.name = ""  # Of the server's own service, or "" until the server is started.
+        self.name = ""  # The name of the server's own service, or "" until the server is started.
         self._is_async = is_async
 
     def service(self, handler_call_details: Any) -> Any:

@@ -31,7 +31,8 @@ from waypost.integrations.grpc._named_channel import (
 )
 
 _OnState = Callable[[grpc.ChannelConnectivity], None]
-# A caller may pass these by position, after `metadata`.
+
+# The options that a caller may pass by position, after `metadata`.
 _POSITIONAL_OPTIONS: Final = ("credentials", "wait_for_ready", "compression")
 
 

@@ -19,7 +19,8 @@ from waypost.integrations.grpc._server_hook import (
     observe,
 )
 
-_SIGNAL_POLL_S: Final = 0.1  # Signals do not interrupt `wait_for_termination`.
+# How often to check for a signal, because signals do not interrupt `wait_for_termination`.
+_SIGNAL_POLL_S: Final = 0.1
 
 
 def serve(

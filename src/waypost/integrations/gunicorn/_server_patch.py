@@ -32,7 +32,9 @@ lazy from waypost._client.lifecycle.workers import SoleWorker
 
 # Holds the current announcement of the server's addresses to `waypost run`.
 _announcement: Final = ExitStack()
-# The version of each service in `automatic` when the application was last loaded, for a reload.
+
+# The version of each service in `automatic` when the application was last loaded. A reload needs
+# these versions.
 _loaded_versions: Final[dict[str, str]] = {}
 
 

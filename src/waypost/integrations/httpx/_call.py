@@ -25,7 +25,10 @@ from waypost._client.calls.router import CallRouter
 from waypost.integrations.httpx._connections import InstanceTransport, lookup_limit_s
 from waypost.integrations.httpx._library import AsyncNetworkStream, HttpxLibrary, SyncNetworkStream
 
-READ_AHEAD_BYTES: Final = 1 << 20  # A larger response body is streamed, to limit memory use.
+# The maximum size of a response body that is read eagerly. Larger bodies are streamed to limit
+# memory use.
+READ_AHEAD_BYTES: Final = 1 << 20
+
 _TIMEOUT_PHASES: Final = ("connect", "read", "write", "pool")
 
 
@@ -64,7 +67,9 @@ class _HttpxCall(BalancedCall[Any]):
     def __init__(self, shared: TransportState, route: Route, request: Any) -> None:
         self.shared = shared
         self.request = request
-        self.module = shared.library.module  # httpx or httpx2
+
+        # The library that has made the request, httpx or httpx2.
+        self.module = shared.library.module
 
         self.needs_tls = request.url.scheme in TLS_SCHEMES
         # The caller's own timeouts, by phase.

@@ -155,9 +155,15 @@ class InstanceTransport:
         self.destination = destination
         host = destination.host
         port = destination.port
-        self.target = target_of(instance.service, host, instance.port)  # For `TARGET_HEADER`.
+
+        # The value of the header that tells the server which instance a request is meant for.
+        self.target = target_of(instance.service, host, instance.port)
+
         self.needs_lookup = not is_ip_address(host)
+
+        # Detects a server that closes its connections after chunked responses.
         self.chunked_responses = ChunkedResponses(module, reuse_of(host, port))
+
         is_async = isinstance(transport, module.AsyncBaseTransport)
 
         def wrap(backend: Any, httpcore: Any) -> _RedirectedBackend:
@@ -173,7 +179,9 @@ class InstanceTransport:
             "a slow name lookup counts as a connect timeout, and mocks see the instance's address"
         )
         is_wrapped = wrap_network_backend(module, transport, wrap, consequence)
-        # Without the wrapper, each request's URL must have the instance's host and port.
+
+        # Whether each request's URL must have the instance's host and port. That is the fallback if
+        # the network backend could not be replaced.
         self.needs_address_in_url = not is_wrapped
 
     def handle_request(self, request: Any, endpoint: TrackedEndpoint | None) -> Any:

@@ -117,6 +117,12 @@ class HttpxLibrary:
 
     def __init__(self, module: Any) -> None:
         self.module = module
+
+        # A URL class whose host, port and scheme can be assigned.
         self.url_class: Any = type("URL", (_InstanceUrl, module.URL), {})
+
+        # A wrapper for a response's stream, which tells the call when the body ends.
         self.body_class: Any = as_stream_of(module, _FollowedStream)
-        self.no_body: Any = as_stream_of(module, _NoBody)()  # All such requests share it.
+
+        # The stream that all requests without a body share.
+        self.no_body: Any = as_stream_of(module, _NoBody)()

@@ -72,8 +72,9 @@ class _AnyTransport:
     """The part that the blocking and the async transport share."""
 
     _library: ClassVar[HttpxLibrary]
-    _class_prefix: ClassVar[str]  # Of the library's class names, either "" or "Async".
-    # `transport_over` sets this in place of the library's `HTTPTransport`.
+    _class_prefix: ClassVar[str]  # The prefix of the library's class names, either "" or "Async".
+
+    # The factory that `transport_over` sets in place of the library's `HTTPTransport`.
     _make_transport: Callable[..., Any] | None = None
 
     def __init_subclass__(cls, library: Any = None) -> None:
@@ -99,6 +100,8 @@ class _AnyTransport:
             balancer = Balancer()
         self._balancer = balancer
         self._router = router_of(balancer)
+
+        # The twins that requests have needed so far, by class.
         self._twins: dict[type[_AnyTransport], Any] = {}
 
         # A client of either library may use this transport.
@@ -111,12 +114,16 @@ class _AnyTransport:
 
         module = self._library.module
         context = _shared_ssl_context(module, options)
-        # The context already contains the client certificate.
+
+        # The options for the library's transports, with one shared SSL context. The context already
+        # contains the client certificate.
         self._options: dict[str, Any] = {**options, "verify": context, "cert": None}
 
         make = self._make_transport or getattr(module, f"{self._class_prefix}HTTPTransport")
         without_proxy = self._options | {"proxy": None}
-        self._direct = make(**without_proxy)  # For hosts that are not services and need no proxy.
+
+        # The transport for hosts that are not services and need no proxy.
+        self._direct = make(**without_proxy)
 
         def connect(instance: Instance, destination: Destination) -> InstanceTransport:
             pool_options = without_proxy | {"verify": destination.mutual_tls or context}

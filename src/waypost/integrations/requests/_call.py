@@ -103,7 +103,8 @@ class InstanceAdapter(HTTPAdapter):
     overrides methods such as ``cert_verify``, so this class calls those methods on the parent.
     """
 
-    waypost_is_instance = True  # Tells the client patch not to balance these requests again.
+    # Tells the client patch not to balance this adapter's requests again.
+    waypost_is_instance = True
 
     def __init__(self, destination: Destination, parent: HTTPAdapter) -> None:
         super().__init__()

@@ -29,7 +29,7 @@ from waypost._client.calls.request import HeaderItems, bytes_of
 from waypost._client.calls.route import Route
 from waypost._client.calls.router import CallRouter
 
-# These can be sent again, unlike a file or generator.
+# The types of request bodies that can be sent again, unlike a file or a generator.
 _WHOLE_BODIES: Final = (bytes, str, NoneType)
 
 
@@ -43,7 +43,10 @@ class Attempt(msgspec.Struct, frozen=True):
     target: str = ""  # The header value that tells the server which instance the request is for.
     # The instance that is being called if the call avoids long-idle connections, or else None.
     endpoint_for_age_check: TrackedEndpoint | None = None
-    is_limited: bool = False  # The attempt has its own time limit, which ends with the headers.
+
+    # Whether the attempt has its own time limit, which ends with the response headers.
+    is_limited: bool = False
+
     # The caller's own read timeout, which applies again after the response headers.
     body_timeout_s: float | None = None
 

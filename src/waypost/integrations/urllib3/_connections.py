@@ -44,9 +44,9 @@ class InstanceConnection(_Base):
       it has been idle for long or has just carried a chunked response. See ``_client.calls.reuse``.
     """
 
-    address: tuple[str, int]  # That of the instance. The pool sets this attribute.
+    address: tuple[str, int]  # The host and port of the instance. The pool sets this attribute.
     _was_chunked = False
-    _chunked_content_type = ""  # Of the latest chunked response.
+    _chunked_content_type = ""  # The content type of the latest chunked response.
     _responded_s = inf  # The time of the previous response, or infinity if there was none.
 
     def connect(self) -> None:
@@ -167,7 +167,10 @@ class InstanceManager(urllib3.PoolManager):
         # If the pool classes could not be replaced, the pools get the instance's address as their
         # host instead. urllib3 would derive the wrong ``Host`` header from that address.
         derives_right_host = self._redirects_sockets and not destination.is_renamed
-        self.host_header = "" if derives_right_host else destination.authority  # To add, if any.
+
+        # The `Host` to add to requests, or "" if urllib3 derives the right one.
+        self.host_header = "" if derives_right_host else destination.authority
+
         # The latest lookup and its pool, cached because a lookup takes 3% of a call's CPU time.
         self._latest: tuple[object, Any] = None, None
 

@@ -30,7 +30,7 @@ from waypost.integrations.urllib3._connections import InstanceConnection
 from waypost.integrations.urllib3._internals import PlainConnection, RedirectedPool
 from waypost.integrations.urllib3._pool import NamedPool
 
-# In the order in which a caller can pass them by position.
+# The parameters of `urlopen`, in the order in which a caller can pass them by position.
 _URLOPEN_PARAMETERS: Final = (
     "method",
     "url",

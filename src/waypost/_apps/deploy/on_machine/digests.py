@@ -17,7 +17,7 @@ import msgspec
 from waypost._apps.file.local_programs import LocalProgram
 from waypost._apps.file.programs import FileProgram, linked_volumes, variables_in
 
-# A larger file in a command is data, rather than a script or a configuration.
+# The size above which a file in a command is data, rather than a script or a configuration.
 _HASHED_BYTES_MAX: Final = 1 << 20
 
 # The keys whose change needs no restart.
@@ -32,7 +32,7 @@ _FORMAT_1_SERVICE_KEYS: Final = (
     "tag", "meta", "zone", "version", "ttl", "check", "check_interval", "check_timeout",
 )  # fmt: skip
 
-# The same for a worker or a job.
+# The hashed keys of a worker or a job in format 1, whose order was part of the hash.
 _FORMAT_1_CALLER_KEYS: Final = (
     *_FORMAT_1_KEYS, "version", "zone", "allow_host", "upstream_ca", "access_log", "no_patch",
     "stop_signal", "drain", "schedule",
@@ -89,6 +89,7 @@ def _digest(
 def _hashed_table(
     program: LocalProgram | FileProgram, all_programs: Mapping[str, FileProgram]
 ) -> dict[str, object]:
+    """Return those keys of a program's table in services.toml that go into the hash."""
     table = dict[str, object]()
     # The keys are sorted, so that the order of their declaration cannot change a version.
     for key, value in sorted(msgspec.structs.asdict(program.table).items()):

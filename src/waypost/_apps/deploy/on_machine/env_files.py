@@ -65,6 +65,7 @@ def replaced_in(folder: Path, environment: str) -> list[Path]:
 
 
 def _has_public_settings(file: Path) -> bool:
+    """Return True if a file has a framework's name, and every user may read it."""
     return bool(_OF_FRAMEWORK.fullmatch(file.name) and file.stat().st_mode & stat.S_IROTH)
 
 
@@ -77,6 +78,7 @@ def stored_below(folder: Path, path: str) -> list[Path]:
 
 
 def _files_in(folder: Path) -> list[Path]:
+    """Return the ``.env`` and ``.env.*`` files of a release folder."""
     candidates = folder / ENV_FILE, *sorted(folder.glob(f"{ENV_FILE}.*"))
     # A link must not make root change a file outside the release.
     return [file for file in candidates if file.is_file() and file.resolve().is_relative_to(folder)]

@@ -54,7 +54,9 @@ _REFUSAL_CODES: Final = 4, 64, 74, 126, 127  # How 'waypost run' exits after an 
 class _Candidate(NamedTuple):
     """A version that is on trial."""
 
-    described: AcceptedVersion  # Stored if the version is accepted.
+    # The description that the machine stores if the version is accepted.
+    described: AcceptedVersion
+
     units: dict[str, UnitSpec]
 
 
@@ -62,7 +64,7 @@ class _Acceptance(NamedTuple):
     """The replicas of a program that this deploy has started and accepted."""
 
     units: list[str]
-    time_s: float  # Unix time.
+    time_s: float  # The Unix time of the acceptance.
     # The description of a crash just before the acceptance, or "" if there was none. The acceptance
     # starts a crashed replica again, after which systemd no longer shows the crash.
     earlier_crash: str
@@ -101,18 +103,23 @@ class Installation:
         # The accepted programs with data that the release no longer places on this machine.
         self._leaving_with_data = set[str]()
 
-        self._trials = dict[str, _Candidate]()  # Those in progress, by program.
+        self._trials = dict[str, _Candidate]()  # The trials that are going on, by program.
         self._prepared = list[str]()  # The programs whose units are written, but not started.
 
         # Whether a prepared trial has changed a file that systemd may have read.
         self._needs_reload = False
 
         self._displaced = set[str]()
-        self._acceptances = dict[str, _Acceptance]()  # By program.
+
+        # The trials that have ended with an acceptance, by program.
+        self._acceptances = dict[str, _Acceptance]()
+
         # The units that stop in the background, by program. `finish_stop` removes them.
         self._draining = dict[str, set[str]]()
 
-        self._reported_kills = set[str]()  # Versions, as in "api 1.2".
+        # The versions whose kill has been reported, as in "api 1.2".
+        self._reported_kills = set[str]()
+
         self._has_warned_of_ports = False
 
     # Before the first change

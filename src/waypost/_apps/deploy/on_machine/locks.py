@@ -16,7 +16,9 @@ from waypost._base.os.terminal import warn
 from waypost.errors import Rejected
 
 _DIRECTORY: Final = "run/waypost-deploy"
-_POLL_S: Final = 0.25  # Shorter than the interval of the heartbeats.
+
+# The pause between two attempts, which is shorter than the interval of the heartbeats.
+_POLL_S: Final = 0.25
 
 # The number of different modification times that a lock file can show if its deploy has ended. One
 # is the time that a waiting deploy sees first, and one is from a heartbeat that was still on its
@@ -25,7 +27,10 @@ _HEARTBEATS: Final = 2
 
 # How long to wait for the cleanup of an interrupted deploy, whose trials may drain for minutes.
 _CLEANUP_S: Final = 600.0
-_WARN_S: Final = 3.0  # A longer wait is reported. Heartbeats would have ended it by then.
+
+# How long a deploy waits for the lock before it reports the wait. If the holder still ran, its
+# heartbeats would have ended the wait within this time.
+_WARN_S: Final = 3.0
 
 
 class ApplicationLock:

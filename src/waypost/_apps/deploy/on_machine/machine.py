@@ -53,10 +53,14 @@ from waypost._base.protocol.native.diagnostics import RecentCalls
 from waypost._client import machine_tokens
 from waypost.errors import Denied, Rejected, Unauthenticated
 
-TOKEN_FILE: Final = Path("/etc/waypost.token")  # The secret of a machine without a node.
-# Derives the key for the hashes in versions from the cluster secret.
+# The file with the secret of a machine without a node.
+TOKEN_FILE: Final = Path("/etc/waypost.token")
+
+# The label that derives the key for the hashes in versions from the cluster secret.
 VERSION_KEY_PURPOSE: Final = "deploy"
-# Derives the secret with which a machine proves that it has a node, and may be trusted.
+
+# The label that derives the secret with which a machine proves that it has a node, and may be
+# trusted.
 _NODE_PROOF_PURPOSE: Final = "copy of"
 
 
@@ -64,7 +68,9 @@ class _Access(NamedTuple):
     """This machine's rights in the registry."""
 
     is_admin: bool = False
-    token_holder: str = ""  # The identity that obtains the programs' tokens, or "" for an admin.
+
+    # The identity with which the machine obtains its programs' tokens, or "" for an admin.
+    token_holder: str = ""
 
 
 class Machine:
@@ -83,7 +89,10 @@ class Machine:
         self._root = root
 
         self._server = ""  # The registry's connection string, or "" if this machine needs none.
-        self._has_begun = False  # True from `begin` until `withdraw`, while trials may exist.
+
+        # Whether `begin` was called and `withdraw` was not, so that trials may exist.
+        self._has_begun = False
+
         self._lock: ApplicationLock | None = None
         self._source = ""
         self._shipped: Shipped | None = None  # The variables of a deploy with `--from`.

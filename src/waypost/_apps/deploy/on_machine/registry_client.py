@@ -68,7 +68,9 @@ from waypost.model._names import qualified
 
 # How long a removal is retried, because the registry may still count a program that has ended.
 _IN_USE_S: Final = 5.0
-_POLL_S: Final = 1.0  # That wait lasts several seconds.
+
+# The pause between two attempts at a removal, which may take several seconds to succeed.
+_POLL_S: Final = 1.0
 
 
 def secret_for(server: str, purpose: str, source: str) -> str:

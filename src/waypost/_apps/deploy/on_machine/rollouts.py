@@ -26,15 +26,15 @@ from waypost.model import Instance
 
 # How long to wait for the instances of a lost machine to expire, which is three default leases.
 _LEASE_S: Final = 30.0
-_POLL_S: Final = 1.0
+_POLL_S: Final = 1.0  # The pause between two requests while waiting for instances to expire.
 _ANY_INSTANCE: Final = ""  # The instance id that stands for any instance of the version.
 
 
 class _EarlierAttempt(NamedTuple):
     """What the registry remembers of a version from earlier deploys."""
 
-    is_interrupted: bool  # Whether its rollout is still active.
-    is_completed: bool  # Whether its rollout has ended with its acceptance.
+    is_interrupted: bool  # Whether the attempt's rollout is still active.
+    is_completed: bool  # Whether the attempt's rollout has ended with the version's acceptance.
     is_rejected: bool
 
 

@@ -69,9 +69,12 @@ class ReleaseFolder(NamedTuple):
     # All variables in `.env` or in the file of the environment, or else the shipped ones.
     env_variables: Environment
     python_folder: Path  # The last folder of the programs' PATH.
-    # The names in the same file, including those that this machine has not received.
+
+    # The names of all variables in the file, including those that this machine has not received.
     variable_names: tuple[str, ...] = ()
-    is_shipped: bool = False  # With `--from`, no variable comes from the folder.
+
+    # Whether the deploy has `--from`, so that no variable comes from the folder.
+    is_shipped: bool = False
 
     @property
     def source(self) -> str:

@@ -36,8 +36,11 @@ from waypost.errors import Rejected
 
 # How much of the application's name fits into the 31 characters of a volume's user name.
 _SOURCE_CHARS: Final = 18
-# The digits of a hash in that user name. A collision with another application ends the deploy.
+
+# The number of hash digits in a volume's user name. A collision with another application ends the
+# deploy.
 _HASH_DIGITS: Final = 8
+
 # The files with which a repository keeps an empty folder, and which a new volume inherits.
 _PLACEHOLDERS: Final = frozenset({".keep", ".gitkeep", ".gitignore"})
 # The name of a folder while it is filled. No path and no unit has this name.

@@ -32,11 +32,17 @@ from waypost._base.decoding import UNDECODABLE
 from waypost.errors import Rejected, WaypostError
 
 CHUNK_BYTES: Final = 65_536  # The most that one read returns: the capacity of a pipe.
-# A time in the year 6536. A far later one could not be printed, and would end the whole log.
+
+# The latest valid time, in the year 6536. A far later one could not be printed, and would end the
+# whole log.
 _TIME_US_MAX: Final = 2**57
-_HEARTBEAT_S: Final = 5.0  # Many fit into `connection.SILENCE_S`, so a late one does no harm.
-# Without it, a machine that is off would hold up the others for two minutes.
+
+# The time between heartbeats. Many fit into `connection.SILENCE_S`, so a late one does no harm.
+_HEARTBEAT_S: Final = 5.0
+
+# Without this ssh option, a machine that is off would hold up the others for two minutes.
 _CONNECT_TIMEOUT: Final = "-o", "ConnectTimeout=10"
+
 _CLOSE_S: Final = 15.0  # How long a machine may clean up, including stopping the remote command.
 
 
@@ -78,7 +84,7 @@ class Start(Message, frozen=True):
 
 
 class Input(Message, frozen=True):
-    data: bytes  # Empty at the end of the input.
+    data: bytes  # The next bytes of the input, or no bytes at its end.
 
 
 class InputTaken(Message, frozen=True):

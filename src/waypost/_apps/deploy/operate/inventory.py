@@ -20,8 +20,11 @@ class DeployedProgram(msgspec.Struct, frozen=True):
     source: str
     namespace: str
     name: str
-    version: str = ""  # The accepted one, or "" if the program was removed or never accepted.
-    build: str = ""  # That of the accepted version.
+
+    # The accepted version, or "" if the program was removed or has never been accepted.
+    version: str = ""
+
+    build: str = ""  # The `build` of the accepted version.
 
     @property
     def account(self) -> str:
@@ -37,7 +40,8 @@ class Selection(msgspec.Struct, frozen=True):
 
     namespace: str
     name: str
-    # Also selects the namespaces of an environment, such as `shop-staging` for `staging`.
+
+    # An environment whose namespaces are selected too, such as `staging` for `shop-staging`.
     environment: str = ""
 
     def includes(self, program: DeployedProgram) -> bool:

@@ -37,8 +37,12 @@ _UNIT: Final = re.compile(r"(?P<account>[^@]+)@(?P<version>.+)-(?P<replica>\w+)\
 _FIELDS: Final = "MESSAGE,UNIT,_PID,_SYSTEMD_UNIT,_TRANSPORT"
 # The notice of journald that a unit has exceeded its rate limit.
 _DROPPED: Final = re.compile(r"Suppressed \d+ messages from (?:\S*/)?(?P<unit>\S+)")
-_NO_MATCH: Final = "No data available"  # journalctl's error if no unit matches a pattern.
-# Holds any line of a program's output, which journald cuts at 48 KiB, even as JSON numbers.
+
+# The error of journalctl if no unit in the journal matches a pattern.
+_NO_MATCH: Final = "No data available"
+
+# The maximum size of a journal entry. It holds any line of a program's output, which journald cuts
+# at 48 KiB, even as JSON numbers.
 _ENTRY_BYTES_MAX: Final = 2**20
 
 _Entry = Mapping[str, Any]
@@ -107,6 +111,7 @@ def serve(channel: Channel) -> None:
             ended.put(None)
 
     def await_silence() -> None:
+        """Discard the client's heartbeats, until they stop or the input ends."""
         with suppress(OSError):
             for _heartbeats in channel.raw_input():
                 pass

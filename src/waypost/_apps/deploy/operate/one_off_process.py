@@ -30,8 +30,10 @@ from waypost._apps.deploy.operate.channel import (
 )
 from waypost.errors import WaypostError
 
-# Enough to empty a pipe or a terminal. A process that the command has left may write forever.
+# The number of reads after the command has ended, which is enough to empty a pipe or a terminal. A
+# process that the command has left may write forever.
 _LAST_READS_MAX: Final = 64
+
 _SIGNAL_CODE: Final = 128  # A shell adds this to the number of the signal that killed a command.
 
 

@@ -31,10 +31,14 @@ from waypost._apps.deploy.systemctl import systemctl
 from waypost._apps.file.private_ports import PROXY_PORTS_VARIABLE
 from waypost.errors import Rejected
 
-# Stands in a transient unit's name where a replica has its version.
+# The word in a transient unit's name where a replica has its version.
 _ONE_OFF_VERSION: Final = "exec"
-_STOP_S: Final = 5  # From SIGTERM to SIGKILL. Nobody receives the command's output any more.
-# systemd connects before it starts the unit's process, so only a failed start takes this long.
+
+# The time between SIGTERM and SIGKILL. Nobody receives the command's output any more.
+_STOP_S: Final = 5
+
+# How long to wait for systemd to connect. It connects before it starts the unit's process, so only
+# a failed start takes this long.
 _CONNECT_S: Final = 30.0
 
 # The settings in which a one-off command differs from a replica.

@@ -12,8 +12,10 @@ from collections.abc import Iterable, Iterator
 from importlib import import_module
 from typing import Any, Final
 
-# Python's own parser. It is private, but a second one could read a pattern differently.
+# Python's own parser for patterns. It is private, but a second one could read a pattern
+# differently.
 _PARSER: Final[Any] = import_module("re._parser")
+
 # The other characters that match i, s or k if Python ignores case. journalctl knows none.
 _FOLDED_TO_ASCII: Final = "\u0130", "\u0131", "\u017f", "\u212a"
 

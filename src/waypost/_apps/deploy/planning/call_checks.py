@@ -21,10 +21,14 @@ from waypost._base.protocol.reports.failures import (
 )
 from waypost._base.protocol.reports.traffic import REPORT_S
 
-WATCH_S: Final = 10.0  # The longest wait for a version's calls. Every caller reports in this time.
-# The calls to the old replicas during which the new ones get a sample, unless they are avoided.
+# The longest wait for a version's calls, in which every caller reports at least once.
+WATCH_S: Final = 10.0
+
+# The number of calls to the old replicas during which the new ones get a sample, unless they are
+# avoided.
 _AVOIDED_CALLS: Final = 2 * SAMPLE_MIN
-# Younger reports show the present. They are at most one from each caller.
+
+# The age up to which a report shows the present. Each caller has at most one such report.
 _NOW_S: Final = REPORT_S / 2
 
 _REPLACED: Final = "It has replaced the old version."

@@ -27,10 +27,12 @@ class DeployContext(NamedTuple):
     reporter: Reporter
     progress: ProgressLines
     clock: Clock
-    timeout_s: float  # `--timeout`.
-    ssh_targets: Sequence[str]  # `--ssh`, for the commands that a message suggests.
-    skips_canaries: bool  # `--now`.
-    is_retry: bool  # A deploy has already accepted the same release, and then failed.
+    timeout_s: float  # The value of `--timeout`.
+    ssh_targets: Sequence[str]  # The value of `--ssh`, for the commands that a message suggests.
+    skips_canaries: bool  # Whether the user has given `--now`.
+
+    # Whether the same release has already been accepted by a deploy that then failed.
+    is_retry: bool
 
     def logs_command(self, name: str) -> str:
         """Return the command that shows a program's log where this deploy was started."""

@@ -36,7 +36,8 @@ _LAST_REPORTS_S: Final = REPORT_S + 1
 # The states of a verdict, other than "rejected", from the least to the most favorable.
 _WORST_FIRST: Final = "unknown", "unhealthy", "canary", "accepted"
 
-_POLL_S: Final = 0.5  # Adds little to a new version's start of several seconds.
+# The pause between two polls of a new version, which adds little to a start of several seconds.
+_POLL_S: Final = 0.5
 
 # A service's step, with the verdict on each of its batches.
 type _Passed = tuple[Step, Sequence[Verdict]]

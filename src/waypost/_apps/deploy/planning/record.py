@@ -27,19 +27,31 @@ from waypost._base.protocol.native.applications import (
 )
 from waypost.errors import Rejected
 
-_HISTORY_MAX: Final = 100  # The releases that a record remembers. Teams keep far fewer folders.
-_REJECTIONS_MAX: Final = 10  # Per service. The registry remembers as many.
-# Limits the removed programs, the rejected services, and the retired machines of a program.
+# The number of releases that a record remembers. Teams keep far fewer folders.
+_HISTORY_MAX: Final = 100
+
+# The number of rejections to remember for a service. The registry remembers as many.
+_REJECTIONS_MAX: Final = 10
+
+# The maximum number of removed programs, of rejected services, and of retired machines of a
+# program.
 _NAMES_MAX: Final = 50
-_JOBS_MAX: Final = 200  # The one-time jobs to remember. This allows a new name in each release.
-_ID_BYTES: Final = 8  # Enough that the records of two clusters never have the same id.
+
+# The number of one-time jobs that a record remembers, which allows a new name in each release.
+_JOBS_MAX: Final = 200
+
+# The length of a record's id, which is enough that two clusters never have the same id.
+_ID_BYTES: Final = 8
 
 
 class Attempt(NamedTuple):
     """The release folder of this deploy, and how it relates to the earlier deploys."""
 
     release: RecordedRelease  # The folder's entry, with the revision that this deploy releases.
-    is_rollback: bool  # The folder is an accepted release, and older than one that is running.
+
+    # Whether the folder is an accepted release that is older than one that is running now.
+    is_rollback: bool
+
     is_changed: bool  # Whether the files differ from those of the folder's previous deploy.
 
 
@@ -48,8 +60,12 @@ class Shipping(NamedTuple):
 
     origin: str
     variables: str
-    is_rollback: bool  # The user has asked for `--rollback`, which no later rollback should undo.
-    is_retry: bool  # The release is the current one, but its deploy failed after its acceptance.
+
+    # Whether the user has asked for `--rollback`, which no later rollback should undo.
+    is_rollback: bool
+
+    # Whether the release is the current one, and its deploy failed after it had been accepted.
+    is_retry: bool
 
 
 def newest_record(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:

@@ -88,7 +88,9 @@ class RecordWriter:
         )
         self.stopping = stopping
 
-        self._departures = list[Departure]()  # Sent to the registry with the next write.
+        # The departures that the next write sends to the registry.
+        self._departures = list[Departure]()
+
         self._written_s = 0.0  # The time of the latest attempt to write to the registry.
 
     # The whole deploy

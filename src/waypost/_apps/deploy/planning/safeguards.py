@@ -27,7 +27,7 @@ from waypost.errors import Invalid, Rejected, did_you_mean
 
 # How long a lost machine's programs may take to fall silent, which is three default leases.
 _SILENCE_S: Final = 30.0
-_POLL_S: Final = 1.0
+_POLL_S: Final = 1.0  # The pause between two polls while waiting for programs to fall silent.
 
 
 def check_absent_machines(

@@ -21,26 +21,38 @@ from waypost._apps.file.programs import ProgramKind
 class Step(NamedTuple):
     """Machines are identified by their host names. A step without ``old`` adds its program."""
 
-    name: str  # Within its application, such as "api".
-    service: str  # The name in the registry, including the namespace, such as "shop/api".
+    name: str  # The program's name within its application, such as "api".
+
+    # The program's name in the registry, which includes the namespace, such as "shop/api".
+    service: str
+
     kind: ProgramKind
-    spec: ProgramSpec | None  # None if the program is to be removed.
+    spec: ProgramSpec | None  # The program in the file, or None if it is to be removed.
     old: dict[str, AcceptedVersion]
     superseded: list[str]
     leaving: list[str]
     versions: dict[str, str]
-    batches: list[list[str]]  # The machines that change. A batch starts its replicas together.
+
+    # The machines that change. Those of one batch start their replicas together.
+    batches: list[list[str]]
+
     # The machines in `versions` that should have no replicas. They are in no batch.
     paused: tuple[str, ...] = ()
     # A paused service that keeps a job which follows it from running, or "".
     paused_service: str = ""
     # The versions that any machine has accepted before the application had a record.
     inherited: frozenset[str] = frozenset()
-    job_key: str = ""  # What a one-time job runs once for. See `job_key_of` and `following_key_of`.
+
+    # The key for which a one-time job runs once. See `job_key_of` and `following_key_of`.
+    job_key: str = ""
+
     is_canary: bool = False
     # A sentence about a service that replaces an old version without a canary, or "".
     why_no_canary: str = ""
-    stops_first: bool = False  # A machine must stop the old version before it starts the new one.
+
+    # Whether a machine must stop the old version before it starts the new one.
+    stops_first: bool = False
+
     relocations: int = 0  # How often a damaged release folder has given the program a new version.
 
     @property

@@ -37,20 +37,27 @@ from waypost._apps.file.variables import ENV_FILE, env_file_name
 from waypost.errors import Rejected
 
 _POLL_S: Final = 0.3
-# The bytes of output that one poll reads. A faster writer waits, which bounds root's work.
-_READ_MAX: Final = 2**20
-_LINE_MAX: Final = 1000  # The characters of a line that are shown.
-_FIRST_LINES: Final = 5000
-_LAST_LINES: Final = 200  # The lines that are shown of a flood, whose end usually has the error.
 
-# A shorter value, such as "1", is no secret, and masking it would garble all output.
+# The most bytes of output that one poll reads. A faster writer waits, which bounds root's work.
+_READ_MAX: Final = 2**20
+
+_LINE_MAX: Final = 1000  # The maximum number of characters that are shown of a line.
+_FIRST_LINES: Final = 5000
+
+# The number of last lines that are shown of a flood of output, whose end usually has the error.
+_LAST_LINES: Final = 200
+
+# The minimum length of a masked value. A shorter one, such as "1", is no secret, and masking it
+# would garble all output.
 _SECRET_MIN: Final = 4
 
 _URL_PASSWORD: Final = re.compile(r"://[^:/@\s]*:([^@\s]+)@")
 # Matches what would steer the user's terminal.
 _CONTROLS: Final = re.compile(r"\x1b\[[0-?]*[ -/]*[@-~]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-# The bytes of a protected file that are compared, which is more than a valid one has.
+
+# How many bytes of a protected file are compared, which is more than a valid one has.
 _COMPARED_MAX: Final = 2**24
+
 _NOT_FOUND: Final = 127  # The shell's exit code for a missing command.
 _SETTINGS: Final = (
     *units.RESTRICTIONS,
@@ -81,7 +88,8 @@ done >/dev/null 2>&1
 exit 0
 """
 
-# Waits for the end of its input, which comes even if the deploy is killed, and ends the build.
+# A script that waits for the end of its input, and then ends the build. The input ends even if the
+# deploy is killed.
 _WATCHER: Final = (
     'read -r line; rm -rf -- "$1"; systemctl stop -- "$2"; systemctl reset-failed "$2"'
 )

@@ -17,7 +17,7 @@ _BATCH_BYTES_MIN: Final = 2**16
 _REQUEST_S: Final = 1.0
 _LISTED_BYTES: Final = 60  # An upper bound for the size of a `File` in a request, without its path.
 
-# Limits the contents that a machine copies from its earlier release between lines of progress.
+# The most bytes that a machine copies from its earlier release between two lines of progress.
 _OFFERED_BYTES_MAX: Final = 2**28
 
 _SAMPLE_BYTES: Final = 2**15

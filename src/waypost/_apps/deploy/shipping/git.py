@@ -11,7 +11,8 @@ from waypost._apps.deploy.manifests import shown_path
 from waypost._base.os.terminal import sentence, visible
 from waypost.errors import Invalid
 
-# Git sets some of these for a hook, where they would describe a submodule as its parent.
+# The variables that locate a repository. Git sets some of them for a hook, where they would
+# describe a submodule as its parent.
 _LOCATING_VARIABLES: Final = (
     "GIT_CEILING_DIRECTORIES",
     "GIT_COMMON_DIR",
@@ -31,7 +32,10 @@ class Listing(NamedTuple):
 
     tracked: list[bytes]
     submodules: dict[bytes, bytes]  # The recorded commit of each submodule.
-    untracked: list[bytes]  # The paths that are not ignored. A nested repository's ends with "/".
+
+    # The untracked paths that are not ignored. The path of a nested repository ends with "/".
+    untracked: list[bytes]
+
     has_hidden_edit: bool  # Whether a file has changed that `git status` was told not to look at.
 
 

@@ -28,14 +28,14 @@ from waypost.errors import Invalid
 __all__ = ["File", "Selection", "origin_of", "select"]
 
 _LIBRARY_FOLDERS: Final = b".venv", b"node_modules"
-_DATA_FOLDER: Final = b".waypost"  # `waypost up` keeps the laptop's databases there.
+_DATA_FOLDER: Final = b".waypost"  # The folder in which `waypost up` keeps the laptop's databases.
 
-# Python rewrites it on the laptop, which would make a new release of the same code.
+# Python rewrites this folder on the laptop, which would make a new release of the same code.
 _BYTECODE_FOLDER: Final = b"__pycache__"
 
 _LFS_POINTER: Final = b"version https://git-lfs.github.com/spec/v1"
 _CHUNK_BYTES: Final = 1 << 20
-_LINKS_FOLLOWED_MAX: Final = 40  # As many as Linux follows in one path.
+_LINKS_FOLLOWED_MAX: Final = 40  # The number of links that Linux follows in one path.
 _NAMES_SHOWN_MAX: Final = 20
 _PROGRESS_S: Final = 3.0
 
@@ -53,14 +53,14 @@ class File(msgspec.Struct, frozen=True, array_like=True, gc=False):
     path: bytes  # The path in the project's folder, with "/" between its parts.
     kind: Literal["file", "executable", "link"]
     digest: bytes  # The SHA-256 of the contents, or of `b"link to "` and the target.
-    size: int  # Of the contents or of the target, in bytes.
+    size: int  # The length of the contents or of the target, in bytes.
 
 
 class Selection(NamedTuple):
     """The files of a release, and how they were chosen."""
 
     folder: Path
-    files: list[File]  # Sorted by path.
+    files: list[File]  # The files, sorted by path.
     digest: str  # The hexadecimal SHA-256 of the files' paths, kinds and digests.
     commit: str  # A text such as "3f9a1c2" or "3f9a1c2 with changes", or "" without a commit.
     # The lines about the untracked files that are sent, and about those that are left out.
@@ -155,7 +155,10 @@ class _Selector:
 
         self._files = dict[bytes, File]()
         self._targets = dict[bytes, bytes]()  # The target of each link among the files.
-        self._left_out = dict[bytes, _Reason]()  # The path of a folder ends with "/".
+
+        # The reason for each path that is left out. The path of a folder ends with "/".
+        self._left_out = dict[bytes, _Reason]()
+
         self._untracked = list[bytes]()  # The files sent only because Git does not ignore them.
         self._pointers = set[bytes]()  # The files that begin like a pointer of Git LFS.
         self._moved_submodules = list[bytes]()

@@ -34,11 +34,14 @@ from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost.errors import WaypostError
 from waypost.model import InstanceId, ServiceName
 
-# The remembered callers with a certificate. The limit keeps a report small.
+# The number of remembered callers with a certificate, which keeps a report small.
 _IDENTITIES_MAX: Final = 200
-_ADDRESSES_MAX: Final = 20  # The remembered plaintext callers.
 
-POLL_S: Final = 2.0  # A revocation takes effect in five seconds, even if a poll is lost.
+_ADDRESSES_MAX: Final = 20  # The number of remembered plaintext callers.
+
+# The time between polls, so that a revocation takes effect in five seconds despite a lost poll.
+POLL_S: Final = 2.0
+
 _PAUSE_S: Final = 0.1  # The minimum time between polls, so that callers cannot flood the registry.
 # How long an unknown caller waits for a poll, which is less than any caller's connect timeout.
 _REFRESH_S: Final = 0.4
@@ -105,9 +108,12 @@ class Authorizer:
         self._cache = CredentialCache(core.options, core.cache, ".admission")
         # The connection to the registry at the time of the latest write to the cache.
         self._saved_connection: object = None
-        self._saved_s = -inf  # The wall-clock time of that write.
-        self.admission = self._load()  # None before the first one.
-        self.error: WaypostError | None = None  # That of the latest poll.
+        self._saved_s = -inf  # The wall-clock time of the latest write to the cache.
+        self.admission = self._load()  # The latest admission, or None before the first one.
+
+        # The error of the latest poll, or None if it has succeeded.
+        self.error: WaypostError | None = None
+
         self.is_settled = asyncio.Event()  # Set after the first poll, even if that has failed.
 
         self._is_due = asyncio.Event()  # Ends the wait between two polls early.

@@ -35,18 +35,26 @@ from waypost._base.protocol.access.mutual_tls import SILENCE_S
 GET: Final = re.compile(rb"GET (?P<path>\S+) (?P<version>HTTP/1\.[01])\r\n")
 _GET_PREFIX: Final = b"GET /"
 _GET_PREFIX_BYTES: Final = len(_GET_PREFIX)
-_LINE_BYTES_MAX: Final = 2_048  # A request line this long can no longer be that of an open path.
-# Many servers also accept a line feed without a carriage return (RFC 9112, section 2.2).
+
+# The length at which a request line can no longer be that of an open path.
+_LINE_BYTES_MAX: Final = 2_048
+
+# Matches the end of a request head. Many servers also accept a line feed without a carriage return
+# (RFC 9112, section 2.2).
 _HEAD_END: Final = re.compile(rb"\n\r?\n")
 
-HANDSHAKE_S: Final = 10.0  # This time limit allows for a few lost packets.
-SPARES_MAX: Final = 1_024  # Of all callers together. That many take about 50 MB.
+HANDSHAKE_S: Final = 10.0  # The time limit for a handshake, which allows for a few lost packets.
+
+# The number of spares of all callers together, which then take about 50 MB.
+SPARES_MAX: Final = 1_024
 
 # How much longer a caller may stay silent before it counts as plaintext. A refusal must arrive
 # within 10 s, after which MySQL's clients give up.
 LATE_S: Final = 7.0
 
-_OPEN_PATH_S: Final = 60.0  # The time limit for a response. It exceeds that of most scrapes.
+# The time limit for the response to an open path, which exceeds the timeouts of most scrapes.
+_OPEN_PATH_S: Final = 60.0
+
 _OPEN_PATH: Final = "open path"
 
 # The reason why a caller that is joined to the program has not been reported yet:
@@ -235,7 +243,10 @@ class InboundCaller(AdmittedEnd):
     """A new connection, which becomes one end of a tunnel or is replaced by one inside TLS."""
 
     _task: asyncio.Task[None]
-    _to_program: TunnelEnd | None = None  # The connection, until a tunnel takes it over.
+
+    # The connection to the program, until a tunnel takes it over.
+    _to_program: TunnelEnd | None = None
+
     _pending_report: _PendingReport = "none"
 
     # Checks the caller's requests, while `_pending_report` is "open paths".
@@ -247,7 +258,7 @@ class InboundCaller(AdmittedEnd):
         super().__init__(entrance.connections)
         self._entrance = entrance
         self._program = program
-        self._has_new_input = asyncio.Event()  # From the caller or from the program.
+        self._has_new_input = asyncio.Event()  # Set when the caller or the program has new input.
         self.on_input = self._has_new_input.set
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:

@@ -42,8 +42,10 @@ _REFUSED_S_MAX: Final = 10.0
 
 _HTTP1_REQUEST: Final = re.compile(rb"[A-Z-]{1,20} (/|\*|https?://)")
 
-# The handshakes that begin in one iteration of the loop, so that open connections keep flowing.
+# The number of handshakes that may begin in one iteration of the loop, so that open connections
+# keep flowing.
 _HANDSHAKES_PER_TURN: Final = 4
+
 # The pause that counts as the end of an upload. It covers a retransmission in a datacenter.
 _LINGER_S: Final = 0.25
 _LINGER_S_MAX: Final = 10.0  # How long the rest of an upload is discarded: enough for a gigabyte.
@@ -175,21 +177,23 @@ class _Responder:
 class AdmittedEnd(TunnelEnd):
     """A caller's connection."""
 
-    # Set once the caller is admitted. It is checked again whenever the permissions change.
+    # The caller, once it is admitted. It is checked again whenever the permissions change.
     peer: Peer | None = None
-    is_reported = False  # Whether the registry hears of the caller while it is connected.
+
+    # Whether the proxy reports the caller to the registry while it is connected.
+    is_reported = False
 
 
 class Entrance:
     """The state and the steps that the connections to one inbound proxy share."""
 
-    context: ssl.SSLContext  # A renewal of the certificate replaces it.
+    context: ssl.SSLContext  # The server's TLS context, which a renewal replaces.
 
     def __init__(self, authorizer: Authorizer) -> None:
         self.authorizer = authorizer
         self.connections = Connections()
-        self.issuers = set[object]()  # The subjects of the roots that the context trusts.
-        self.program: Program | None = None  # None while the proxy does not listen.
+        self.issuers = set[object]()  # The subjects of the roots that the TLS context trusts.
+        self.program: Program | None = None  # The program, or None while the proxy does not listen.
         self.spares = set[Connection]()  # The idle TLS connections that outbound proxies may reuse.
         self._loop = asyncio.get_running_loop()
         self._waiting_handshakes = deque[asyncio.Future[None]]()
@@ -291,7 +295,7 @@ class _LingeringTunnel(Tunnel):
     """
 
     _timer: asyncio.TimerHandle | None = None
-    _lingers_until_s = inf  # The discarding ends then, even if the upload has not.
+    _lingers_until_s = inf  # The time at which the discarding ends, even if the upload has not.
 
     def pass_end(self, origin: TunnelEnd, sink: TunnelEnd) -> None:
         """Close ``sink`` because ``origin`` has ended, but let a caller finish its upload."""

@@ -13,7 +13,10 @@ from typing import Final, NamedTuple
 from waypost._base.net.host_names import address_family
 
 CHECKS_PATH: Final = "/.waypost/checks/"  # The start of the secret path of each health check.
-_CONNECT_S: Final = 5.0  # The program's accept queue may be full.
+
+# The time limit for connecting to the program, whose accept queue may be full.
+_CONNECT_S: Final = 5.0
+
 _IP_BIND_ADDRESS_NO_PORT: Final = 24  # See ip(7). A Python built on old headers lacks the name.
 
 # Runs a health check, and returns the HTTP response for the node, or no bytes for a reset.
@@ -26,7 +29,7 @@ class LocalRoute(NamedTuple):
     # The local address from which the proxy connects, or "" for any. Many programs give a caller
     # from a loopback address more rights than a remote one.
     source: str
-    host: str  # An IP address.
+    host: str  # The IP address on which the program listens.
     port: int
 
     async def connect(self) -> socket.socket:
@@ -97,6 +100,9 @@ class Program(NamedTuple):
 
     route: LocalRoute
     authority: str  # The host and port of the instance.
-    target: str  # The instance's name in a refusal, which lets a Waypost caller try another one.
-    open_paths: Collection[bytes]
-    probes: Mapping[bytes, Probe]  # By secret path.
+
+    # The instance's name in a refusal, which lets a Waypost caller try another instance.
+    target: str
+
+    open_paths: Collection[bytes]  # The paths that anyone may request.
+    probes: Mapping[bytes, Probe]  # The health check for each secret path.

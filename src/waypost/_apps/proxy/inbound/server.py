@@ -31,7 +31,10 @@ from waypost.errors import WaypostError
 from waypost.model import ServiceName
 
 _IDLE_S: Final = 2.0  # How long a connection without output may stay after the program has exited.
-_FLUSH_S_MAX: Final = 60.0  # For a slow caller to read the last output after the program's exit.
+
+# How long a slow caller may take to read the program's last output after the program's exit.
+_FLUSH_S_MAX: Final = 60.0
+
 _PROTOCOLS: Final = mutual_tls.PROXIED, mutual_tls.HTTP1, mutual_tls.HTTP2
 
 
@@ -48,7 +51,10 @@ class InboundProxy:
         )
         self._entrance = Entrance(self.authorizer)
         self._server: asyncio.Server | None = None
-        self._fingerprints = "", ""  # Of the cluster's secrets. A change needs a new certificate.
+
+        # The fingerprints of the cluster's secrets. A change needs a new certificate.
+        self._fingerprints = "", ""
+
         self._certificates.on_change.append(self._on_certificate)
         self._on_certificate()
         self._tasks = (

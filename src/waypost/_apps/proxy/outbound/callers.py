@@ -106,7 +106,9 @@ class NewCaller(Connection):
         super().__init__(port.connections)
         self._port = port
         self._input = b""
-        self._undecided_s = 0  # How long the input has been too short to show the version.
+
+        # The seconds for which the input has been too short to show the HTTP version.
+        self._undecided_s = 0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)

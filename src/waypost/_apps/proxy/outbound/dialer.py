@@ -28,8 +28,9 @@ from waypost._base.protocol.access.mutual_tls import (
 )
 from waypost._base.protocol.calls.destinations import Destination
 
-# The length of an inbound proxy's status line, which fits a reason with the longest names.
+# The maximum length of an inbound proxy's status line, which fits a reason with the longest names.
 _STATUS_BYTES_MAX: Final = 2_048
+
 # How often a failed handshake is repeated, if its first message (the hello) may have been late.
 _LATE_HELLOS_MAX: Final = 2
 
@@ -41,7 +42,9 @@ class Dialer:
         self._connections = connections
         self._tls_context = tls_context
         self._loop = asyncio.get_running_loop()
-        self.spares: dict[_ToInboundProxy, None] = {}  # An ordered set, with the newest last.
+
+        # The connections that can carry another use, as an ordered set with the newest last.
+        self.spares: dict[_ToInboundProxy, None] = {}
 
     async def dial[C: Connection](
         self,

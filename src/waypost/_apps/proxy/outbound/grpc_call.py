@@ -32,7 +32,8 @@ from waypost._client.calls.open_body import OpenBody
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall
 
-_NO_STATUS: Final = grpc.Status("INTERNAL")  # What a gRPC client reports if a response has none.
+# The status that a gRPC client reports for a response that has none.
+_NO_STATUS: Final = grpc.Status("INTERNAL")
 
 # The largest request that is kept for another attempt. gRPC's C core keeps as much for its own
 # retries on a direct connection. It does not repeat a stream that the proxy refuses, so the proxy
@@ -52,9 +53,11 @@ _WEB_CONTENT_TYPES: Final = b"application/grpc-web", connect.CONTENT_TYPE
 class GrpcAttempt(Attempt):
     """An attempt that reads the gRPC status of its response."""
 
-    # That of a complete response. None if that has an HTTP error, or if gRPC-Web has compressed it.
+    # The status of a complete response. It is None if the response has an HTTP error instead, or if
+    # gRPC-Web has compressed it.
     grpc_status: grpc.Status | None = None
-    expires_s = inf  # From this time, the caller's deadline may have expired.
+
+    expires_s = inf  # The time from which the caller's deadline may have expired.
     _has_message = False
 
     def on_part(self, part: Part[Response]) -> None:
@@ -199,9 +202,12 @@ class GrpcCall(HttpCall):
         if not self._is_web:  # An instance may serve native gRPC on a separate port.
             self.wanted_port = port.grpc_port
 
-        self._timeout_s = timeout_s
-        # A failure after this time is attributed to the deadline, whatever its direct cause is.
+        self._timeout_s = timeout_s  # The timeout that the caller has stated, or infinity.
+
+        # The time from which the caller's timeout counts as expired, or infinity. A later failure
+        # is attributed to the deadline, whatever its direct cause is.
         self._expires_s = inf
+
         if timeout_s < inf:
             margin_s = min(_DEADLINE_MARGIN_S, timeout_s / 10)
             self._expires_s = self.began_s - margin_s + timeout_s

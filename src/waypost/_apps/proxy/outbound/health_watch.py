@@ -36,12 +36,13 @@ WATCH: Final = b"/grpc.health.v1.Health/Watch"
 SERVING = b"\0\0\0\0\2\x08\x01"
 NOT_SERVING = b"\0\0\0\0\2\x08\x02"
 _PREFIX_BYTES: Final = 5  # A message begins with one byte of flags, and four bytes with its length.
-POLL_S: Final = 5.0  # While the service serves. Each poll costs one short call.
-RETRY_S: Final = 0.5  # The time between polls while it does not.
+POLL_S: Final = 5.0  # The time between polls while the service serves. Each costs one short call.
+RETRY_S: Final = 0.5  # The time between polls while the service is not serving.
 _REQUEST_POLL_S: Final = RETRY_S / 10  # How often to look for the end of the caller's request.
 # The number of instances in one poll, which limits its cost while a large service is down.
 _ASKED_MAX: Final = 10
-# A response of this length is no health status, which has a single number.
+
+# The length from which a response is not a health status, which has a single number.
 _MESSAGE_BYTES_MAX: Final = 1_024
 
 

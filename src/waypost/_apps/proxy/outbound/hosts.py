@@ -23,7 +23,7 @@ from waypost._base.protocol.calls.destinations import Destination
 
 _URL: Final = re.compile(rb"(?i)(?:(?P<scheme>https?|wss?):)?//(?P<host>[^/?#]*)(?P<rest>.*)")
 _SIGNED_URL: Final = re.compile(rb"(?i)[?&]x-(?:amz|goog)-signature=")
-_NAME_CHARS_MAX: Final = 253  # The longest DNS name. An error cuts a name there.
+_NAME_CHARS_MAX: Final = 253  # The length of the longest DNS name, at which an error cuts a name.
 _NO_PORT: Final = 0
 _GATEWAY_HEADERS: Final = frozenset((
     b"forwarded", b"via", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-proto",

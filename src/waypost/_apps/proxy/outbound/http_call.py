@@ -62,7 +62,9 @@ class HttpCall(ProxyCall[Attempt]):
     _host_rewriter: HostRewriter | None = None
     # Whether an instance has refused an HTTP/2 stream of this call, which was then not counted.
     _was_refused = False
-    # Whether the call gave up on a request that was too large to keep, and that none acted on.
+
+    # Whether the call gave up on a request that was too large to keep, and that no instance acted
+    # on.
     _caller_may_repeat = False
 
     def __init__(
@@ -89,8 +91,11 @@ class HttpCall(ProxyCall[Attempt]):
         request = forwarder.request
         self.request = request
         self.started: StartedCall | None = None  # The result of `begin` for the current attempt.
-        self.attempt: Attempt | None = None  # The current one, once its request has been sent.
-        self.timers: dict[str, asyncio.TimerHandle] = {}  # Those of that attempt, by purpose.
+        self.attempt: Attempt | None = None  # The current attempt, once its request has been sent.
+
+        # The timers of the current attempt, by their purpose.
+        self.timers: dict[str, asyncio.TimerHandle] = {}
+
         self.needs_tls = port.needs_tls
 
         length = request.by_name.get(b"content-length")

@@ -28,9 +28,12 @@ _FRAMEWORK_HEADERS: Final = frozenset((
 ))  # fmt: skip
 
 _HOME: Final = b""
-_REQUESTS_PER_PAGE: Final = 20  # The requests for which one page load vouches.
+_REQUESTS_PER_PAGE: Final = 20  # The number of requests for which one page load vouches.
 _VOUCHED_MAX: Final = 10 * _REQUESTS_PER_PAGE
-_SECTIONS_MAX: Final = 256  # Clients can invent any number of sections.
+
+# The number of sections that are remembered. Clients can invent any number of them.
+_SECTIONS_MAX: Final = 256
+
 _SECTION_BYTES_MAX: Final = 64
 _ACTIONS_MAX: Final = 4_096
 
@@ -41,10 +44,15 @@ class OwnPages:
     def __init__(self) -> None:
         # The sections in which the service has pages, as an ordered set with the latest last.
         self._with_pages: dict[bytes, None] = {}
-        self._requested: dict[bytes, None] = {}  # The sections to which those pages make requests.
+
+        # The sections to which the service's pages make requests.
+        self._requested: dict[bytes, None] = {}
+
         self._has_home_page = False
         self._vouched = 0
-        # Whether a version has accepted or lacked an action the last time, the latest last.
+
+        # Whether each version had an action when it was last asked for one, with the latest entry
+        # last.
         self._has_action: dict[tuple[str, int], bool] = {}
 
     def note_page(self, request: Request) -> None:

@@ -53,7 +53,10 @@ from waypost._client.calls.next_attempt import Step
 from waypost._client.consumer.service import LiveService, StartedCall
 
 COOKIE_PREFIX: Final = b"waypost-"
-_LOAD_ID_BYTES: Final = 8  # Enough random bytes to prevent collisions between page loads.
+
+# The length of a page load's random id, which is enough to prevent collisions.
+_LOAD_ID_BYTES: Final = 8
+
 _LOAD_ID_CHARS: Final = 2 * _LOAD_ID_BYTES
 
 # The use that a browser makes of a response. A dependent page, such as a frame or the result of a
@@ -92,8 +95,11 @@ _LOOP_REDIRECTS: Final = 8
 _REDIRECTS: Final = 301, 302, 303, 307, 308
 _NO_ROUTE: Final = 404, 405, 410
 _SAFE_METHODS: Final = b"GET", b"HEAD"
-# Proves that no action has run. A 404 does not, because an action may itself respond with it.
+
+# The header that proves that no action has run. A 404 does not, because an action may itself
+# respond with it.
 _UNKNOWN_ACTION: Final = b"x-nextjs-action-not-found"
+
 # Headers that some shared caches obey instead of `Cache-Control`.
 _CACHE_HEADERS: Final = b"surrogate-control", b"edge-control", b"expires"
 _FILE_TYPES: Final = (
@@ -107,7 +113,9 @@ _VAGUE_TYPES: Final = "", "application/octet-stream", "binary/octet-stream"
 _FILE_STATUSES: Final = 200, 206, 304
 _CONDITIONS: Final = b"if-modified-since", b"if-none-match"
 _DATE_MARK: Final = b"@"  # Follows the version's mark in an ETag that stands for a date.
-_PAGE_HEADER: Final = PAGE_HEADER.encode()  # The proxy marks a page's other requests with it.
+
+# The header with which the proxy marks a page's other requests.
+_PAGE_HEADER: Final = PAGE_HEADER.encode()
 
 
 class Load(NamedTuple):

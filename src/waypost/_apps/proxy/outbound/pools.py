@@ -24,11 +24,13 @@ from waypost._client.calls.reuse import is_event_stream, is_too_old, reuse_of
 from waypost.model import Instance
 lazy from waypost._base.net.http.h2_client import Http2Client
 
-_OPENING_S: Final = 20.0  # The timeout for opening HTTP/2, as in gRPC. A call may give up earlier.
+# The timeout for opening an HTTP/2 connection, as in gRPC. A call may stop waiting earlier.
+_OPENING_S: Final = 20.0
 
 
 class ClientConnection(Protocol):
-    label: Any  # The service and the instance that it leads to, or None before its first use.
+    # The service and the instance that the connection leads to, or None before its first use.
+    label: Any
 
     @property
     def is_usable(self) -> bool:
@@ -88,7 +90,7 @@ class Http1Pool(Pool):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
         self.reuse = reuse_of(to.host, to.port)
-        self.idle: dict[PooledConnection, None] = {}  # An ordered set.
+        self.idle: dict[PooledConnection, None] = {}  # The idle connections, as an ordered set.
 
     def take(
         self, endpoint: TrackedEndpoint, checks_age: bool, /, can_wait: bool = False
@@ -196,8 +198,12 @@ class Http2Pool(Pool):
     def __init__(self, dialer: Dialer, instance: Instance, to: Destination) -> None:
         super().__init__(dialer, instance, to)
         self._connections: list[Http2Client] = []
-        self._opening: _Opening | None = None  # The newest one that the pool has begun.
-        # The concurrent streams that the latest connection allows, or infinity before any.
+
+        # The newest connection that the pool has begun to open.
+        self._opening: _Opening | None = None
+
+        # The number of concurrent streams that the latest connection allows, or infinity before
+        # any.
         self._streams_max = inf
 
     def take(self, _endpoint: TrackedEndpoint, _checks_age: bool, /) -> Http2Client | None:

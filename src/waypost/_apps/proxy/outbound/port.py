@@ -70,7 +70,10 @@ class LocalPort:
 
         self.has_had_request = False
         self._logged_warnings = set[str]()
-        self._sees_requests = upstream.is_http  # Otherwise, it sees only TCP connections.
+
+        # Whether the proxy sees single requests, instead of only TCP connections.
+        self._sees_requests = upstream.is_http
+
         # Whether an instance has ever sent data. Some protocols, such as syslog, never do.
         self.has_tcp_responses = False
 

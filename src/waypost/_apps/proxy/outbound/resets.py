@@ -30,7 +30,8 @@ from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer.service import LiveService
 from waypost.model import SITE_KEY, Instance, Query, Record, is_pickable
 
-LONG_LIVED_S: Final = 60  # A response this old is reset. A younger one will probably end by itself.
+# The age from which a response is reset. A younger one will probably end by itself.
+LONG_LIVED_S: Final = 60
 
 _DEAD: Final = f"its machine has acknowledged nothing for {UNACKNOWLEDGED_S} s"
 

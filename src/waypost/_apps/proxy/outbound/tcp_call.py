@@ -41,9 +41,11 @@ _PREFACE_S: Final = 0.5
 class TcpCaller(TunnelEnd):
     """A caller's TCP connection, which is one call unless it turns out to be HTTP/2."""
 
-    # "undecided" becomes "http2" if the caller sends the preface. It becomes "tunnel" if the caller
-    # sends anything else, or if the tunnel has to begin copying. tcp:// starts as "tunnel".
+    # How the connection is served. "undecided" becomes "http2" if the caller sends the preface. It
+    # becomes "tunnel" if the caller sends anything else, or if the tunnel has to begin copying.
+    # With `tcp://`, the mode is "tunnel" from the start.
     mode: Literal["undecided", "tunnel", "http2"]
+
     _task: asyncio.Task[None]
 
     def __init__(self, port: LocalPort) -> None:
@@ -191,7 +193,9 @@ class _TcpTunnel(CallTunnel):
         self._caller = caller
         # Whether the instance has sent nothing so far, and the caller has not given up.
         self._awaits_first_response = True
-        # The time of the caller's latest data during that wait, or None before any.
+
+        # When the caller last sent data before the instance's first response, or None if it has
+        # sent none.
         self._caller_sent_s: float | None = None
 
     def copy(self) -> None:

@@ -62,7 +62,9 @@ _MONGODB_SINGLE_ADDRESS: Final = re.compile(
 
 LOOPBACK: Final = "127.0.0.1"
 _ANY_PORTS: Final = repeat(0)
-# The default maximum of Linux. A program may open many connections before the proxy runs.
+
+# The listen backlog is the default maximum of Linux, because a program may open many connections
+# before the proxy runs.
 BACKLOG: Final = 4_096
 
 # The schemes that are balanced per request, and the scheme with which a program calls the port.
@@ -86,8 +88,9 @@ _IN_VARIABLE: Final = re.compile(
     re.IGNORECASE | re.ASCII,
 )
 
-# gRPC uses the proxy for HTTPS even for a channel without TLS.
+# The variables that name an HTTP proxy. gRPC uses the one for HTTPS even for a channel without TLS.
 _PROXY_VARIABLES: Final = "http_proxy", "https_proxy", "grpc_proxy", "all_proxy"
+
 # Matches the text before a host that is only the value of a query parameter.
 _IN_QUERY: Final = re.compile(r"://[^?]*\?\S*=$")
 
@@ -129,7 +132,7 @@ def _bypass_warning(scheme: str, host: str, port: int | None, url: str = "") -> 
 class Upstream(NamedTuple):
     """A service and the local port that leads to it."""
 
-    scheme: str  # It is "" for a host and a port alone.
+    scheme: str  # The scheme, or "" for a host and a port alone.
     host: str  # The service's host under ".waypost".
     port: int | None  # The port in the user's URL, which selects one of an instance's ports.
     sockets: list[socket.socket]
