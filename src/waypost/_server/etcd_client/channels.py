@@ -27,13 +27,15 @@ from waypost.errors import Invalid, TimedOut
 # timeout, so that the client switches to another endpoint sooner.
 CALL_S: Final = 2.0
 
-# The longest timeout while etcd is slow. By then, etcd has given up itself.
+# The longest timeout for one attempt while etcd is slow. It exceeds etcd's own 7 s timeout.
 CALL_S_MAX: Final = 8.0
 
 # The timeout as a multiple of the slowest recent call, which leaves a margin for variation.
 _CALL_FACTOR: Final = 3
 
-_CALL_HALF_LIFE_S: Final = 10.0  # A raised timeout decays, so that failover is soon fast again.
+# The time in which a raised timeout halves, so that failover is soon fast again.
+_CALL_HALF_LIFE_S: Final = 10.0
+
 _DEFAULT_PORT: Final = 2379
 
 _OPTIONS: Final = (
@@ -55,7 +57,8 @@ _OPTIONS: Final = (
 # calls and watches would hang until a leader is elected.
 _NEEDS_LEADER: Final = ("hasleader", "true")
 
-# Limits the buffered watch messages, in case they arrive faster than the event loop processes them.
+# The maximum number of watch messages to buffer. The limit bounds memory use if messages arrive
+# faster than the event loop processes them.
 _READ_AHEAD: Final = 64
 
 _Metadata = tuple[tuple[str, str], ...]
@@ -71,7 +74,9 @@ class _AdaptiveTimeout:
     """The timeout for one attempt, which rises after a slow call and then decays to ``CALL_S``."""
 
     def __init__(self) -> None:
-        self._slowest_s = 0.0  # The slowest recent call, as of the loop time `_slowest_at_s`.
+        # The duration of the slowest recent call, as of the loop time `_slowest_at_s`.
+        self._slowest_s = 0.0
+
         self._slowest_at_s = 0.0
 
     def current_s(self, now_s: float) -> float:

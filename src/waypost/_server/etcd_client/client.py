@@ -38,11 +38,11 @@ from waypost.errors import (
 # two have timed out.
 READ_S: Final = 5.0
 
-# The cap is low, because the node is unusable without etcd.
+# The backoff between attempts. The cap is low, because the node is unusable without etcd.
 RETRY: Final = Backoff(base_ms=50, cap_ms=500, min_ms=25)
 
-# Applies to logins that fail, or whose token etcd soon rejects. Each login costs etcd about 100 ms
-# of CPU for bcrypt, whether or not the password is correct.
+# The backoff between logins that fail, or whose token etcd soon rejects. Each login costs etcd
+# about 100 ms of CPU for bcrypt, whether or not the password is correct.
 LOGIN: Final = Backoff(base_ms=200, cap_ms=5_000, min_ms=100)
 
 _TOKEN_LASTS_S: Final = 1.0  # A login counts as successful if etcd accepts its token this long.
@@ -80,12 +80,16 @@ class Compacted(Exception):
 
 
 class EtcdClient:
+    """A client for one etcd cluster that fails over between the cluster's endpoints."""
+
     def __init__(self, settings: EtcdSettings) -> None:
         load_grpc()
         self._channels = Channels(settings)
         self._auth = _Authenticator(settings, self._channels)
         self.read_s = READ_S
-        self.cluster_id = 0  # The expected id, or 0 to adopt the one in the first response.
+
+        # The expected etcd cluster id, or 0 to adopt the id from the first response.
+        self.cluster_id = 0
 
     @property
     def endpoint(self) -> str:
@@ -243,13 +247,18 @@ class _Authenticator:
     def __init__(self, settings: EtcdSettings, channels: Channels) -> None:
         self._settings = settings
         self._channels = channels
-        self._password = settings.password  # The one that etcd last accepted, or the initial one.
-        self.token = ""  # From the latest login, or "" if there is none or it was discarded.
+
+        # The password that etcd last accepted, or the one from the start.
+        self._password = settings.password
+
+        # The token from the latest login, or "" if there is none or it has been discarded.
+        self.token = ""
 
         # The latest login, which all callers without a token wait for.
         self._login: asyncio.Task[str] | None = None
 
-        self._recent_logins = 0  # Since the last login whose token lasted for `_TOKEN_LASTS_S`.
+        # The number of logins since the last one whose token lasted for `_TOKEN_LASTS_S`.
+        self._recent_logins = 0
 
         # The loop time at which the latest login succeeded, or None if it has not.
         self._logged_in_s: float | None = None

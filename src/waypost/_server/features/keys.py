@@ -59,7 +59,8 @@ from waypost.model._limits import (
     VALUE_BYTES_MAX,
 )
 
-# The commands in one write of a large deletion. This many of the largest keys fit in a log entry.
+# The maximum number of commands in one write of a large deletion. This many keys of the maximum
+# size fit in a log entry.
 _DROPS_MAX: Final = 128
 
 

@@ -71,7 +71,9 @@ from waypost.model import (
 )
 from waypost.model._names import validate_namespace
 
-LISTED_BYTES_MAX: Final = 1 << 20  # Fits about 8,000 overrides without metadata.
+# The maximum size of a list. It fits about 8,000 overrides without metadata.
+LISTED_BYTES_MAX: Final = 1 << 20
+
 # The metadata keys that hold the registry's own data, which an operator may not override.
 _RESERVED_KEYS: Final = frozenset((AS_OF_KEY, MTLS_KEY, NACOS_NAME_KEY, NOTES_KEY, SITE_KEY))
 

@@ -45,7 +45,10 @@ BARRIER_S: Final = 0.5
 REPORTED_NS: Final = 60_000_000_000
 # How long a lost path is reported after the last request that names it. A few may be late.
 LOST_NS: Final = 4_000_000_000
-_LOST_PATHS_MAX: Final = 16  # For a program on one machine. A message shows fewer.
+
+# The number of lost paths that are kept for a program on one machine. A message shows fewer.
+_LOST_PATHS_MAX: Final = 16
+
 _PATH_CHARS_MAX: Final = 200  # The longest path that a program's table allows.
 
 

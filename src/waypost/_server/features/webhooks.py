@@ -16,7 +16,9 @@ from waypost._server.transport.dialer import Dialer
 from waypost.errors import Invalid, Unavailable
 from waypost.model._limits import TARGET_CHARS_MAX
 
-TIMEOUT_S: Final = 10  # The default of a health check, which allows a slow query.
+# How long a webhook may take. It is the default of a health check, and allows a slow query.
+TIMEOUT_S: Final = 10
+
 _HEADERS: Final = {"content-type": "application/json", "user-agent": "Waypost webhook"}
 
 

@@ -31,13 +31,14 @@ class ClusterSecret:
         _validate(text)
         self.text = text
 
-        # Signs the certificates of nodes and API servers.
+        # The key that signs node certificates and API server certificates.
         self.registry_key = certificates.registry_key(text.encode())
 
         # The 32 hexadecimal digits that identify the registry.
         self.fingerprint = certificates.fingerprint(self.registry_key)
 
-        # Signs client certificates. The key is separate, so that they cannot impersonate a node.
+        # The key that signs client certificates. A separate key is used for clients, so that a
+        # client certificate cannot be used to impersonate a node.
         self.clients_key = certificates.clients_key(text.encode())
 
         self.operator_key = certificates.derive(text.encode(), b"waypost operators", SECRET_BYTES)

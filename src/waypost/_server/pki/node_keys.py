@@ -49,7 +49,7 @@ _RETIRED: Final = "retired-"
 _NODE: Final = "node.pem"  # Holds the node's private key.
 _REOPENED: Final = "reopened"  # An empty file that exists while `NodeKeys.is_optional` is True.
 
-# A glob pattern that does not match the longer name of a temporary file.
+# The glob pattern of a fingerprint. It does not match the longer name of a temporary file.
 _ANY_FINGERPRINT: Final = "?" * 32
 
 
@@ -66,7 +66,7 @@ class NodeContexts:
         self._name = name
         self._own_key = own_key
 
-        # For incoming connections. Only nodes need to present a certificate.
+        # The context for incoming connections. Only nodes need to present a certificate.
         self.server_context: ssl.SSLContext | None = None
 
         # The TLS arguments of `create_connection` when connecting to a peer.
@@ -164,7 +164,7 @@ class PeerCredentials(NamedTuple):
     """The credentials from a peer's TLS certificate. Both fields are empty if there was none."""
 
     key: bytes = b""  # The hash of the peer's public key.
-    fingerprint: str = ""  # That of the peer's cluster secret.
+    fingerprint: str = ""  # The fingerprint of the peer's cluster secret.
 
 
 class NodeKeys:
@@ -185,7 +185,9 @@ class NodeKeys:
         self.staged = {secret.fingerprint: secret for secret in staged}
 
         retired_paths = self._folder.paths(f"{_RETIRED}*")
-        self._retired = {path.name.removeprefix(_RETIRED) for path in retired_paths}  # Fingerprints
+
+        # The fingerprints of all secrets that have been rotated out.
+        self._retired = {path.name.removeprefix(_RETIRED) for path in retired_paths}
 
         # The secret from `--secret-file`, if the cluster is not using that secret yet.
         self.given: ClusterSecret | None = None
@@ -194,7 +196,7 @@ class NodeKeys:
         # that its last known value is available at startup.
         self.is_optional = self._folder.exists(_REOPENED)
 
-        # Signs operator tokens while there is no cluster secret.
+        # The key that signs operator tokens while there is no cluster secret.
         self._own_operator_key = secrets.token_bytes()
 
         # Called after the TLS contexts have been rebuilt for other secrets.
@@ -358,7 +360,7 @@ class _KeyFolder:
     def __init__(self, data_dir: str) -> None:
         self._path = Path(data_dir) / KEYS if data_dir else None
 
-        # Most nodes never need this thread, so it starts with the first write.
+        # The writer thread. Most nodes never need it, so it starts with the first write.
         self._writer: ThreadPoolExecutor | None = None
 
     def exists(self, name: str) -> bool:
@@ -368,6 +370,7 @@ class _KeyFolder:
         return [] if self._path is None else sorted(self._path.glob(pattern))
 
     def read_secret(self, name: str) -> ClusterSecret | None:
+        """Return the secret in a file, or None if the file does not exist."""
         paths = self.paths(name)
         return _load_secret(paths[0]) if paths else None
 

@@ -31,11 +31,12 @@ from waypost.errors import Invalid
 
 log = logging.getLogger("waypost.server")
 
-# A certificate that the registry issues is renewed after half of its lifetime. 90 days are
-# customary for automatically renewed certificates.
+# The lifetime of a certificate that the registry issues. The certificate is renewed after half of
+# this time. A lifetime of 90 days is customary for automatically renewed certificates.
 LIFETIME_S: Final = 90 * 86_400
 
-# Lets clients accept a new certificate even if their clocks are behind.
+# How far into the past the validity period of a new certificate starts. Backdating lets clients
+# accept the certificate even if their clocks are behind.
 _BACKDATE_S: Final = 86_400
 
 # The minimum time between checks for a renewed certificate. A check may read files from disk, which
@@ -54,7 +55,10 @@ class ServedCertificate(msgspec.Struct, frozen=True, gc=False):
 
     key: bytes
     chain: bytes  # The certificate, followed by any intermediate certificates.
-    names: frozenset[str]  # What it was issued for. Empty for a user-supplied certificate.
+
+    # The names that the certificate was issued for. Empty for a user-supplied certificate.
+    names: frozenset[str]
+
     begins_s: float
     ends_s: float
 
@@ -161,7 +165,7 @@ class ServerCertificate:
         self._refreshed_s = now()
         self._last_error = ""
 
-        # By ALPN name, and by whether `prepare` was applied to them.
+        # The cached contexts, by ALPN name and by whether `prepare` was applied to them.
         self._contexts: dict[tuple[str, bool], ssl.SSLContext] = {}
 
         self._use(supplier.newest(None, self._refreshed_s))

@@ -30,8 +30,10 @@ from waypost._server.runtime.chunking import Steps
 # Above this many instances, an answer is too expensive to rebuild on every change.
 MANY: Final = 256
 
-TCP_BYTES_MAX: Final = 65_535  # The length prefix of a message is a 16-bit integer.
-ID_BYTES: Final = 2  # Every message starts with the query id.
+# The maximum size of a DNS message over TCP. The length prefix is a 16-bit integer.
+TCP_BYTES_MAX: Final = 65_535
+
+ID_BYTES: Final = 2  # The size of the query id, with which every message starts.
 
 
 class DnsRecord(msgspec.Struct, frozen=True, gc=False):
@@ -46,14 +48,23 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
     code: int
     items: tuple[DnsRecord, ...] = ()
     authority: bytes = b""  # The encoded SOA record of an answer without records, or b"".
-    services: tuple[str, ...] = ()  # A change to any of these invalidates the answer.
-    depends_on_all: bool = False  # Any catalog change invalidates the answer.
-    # Only one of the records may be sent. This applies to pick names, and to CNAME records, of
-    # which a name can have only one (RFC 2181, section 10.1).
+
+    # The services that the answer depends on. A change to any of them invalidates the answer.
+    services: tuple[str, ...] = ()
+
+    depends_on_all: bool = False  # True if any catalog change invalidates the answer.
+
+    # True if only one of the records may be sent. This applies to pick names, and to CNAME records,
+    # of which a name can have only one (RFC 2181, section 10.1).
     takes_one: bool = False
-    extras: tuple[bytes, ...] = ()  # Additional records, whichever items are sent.
-    is_ours: bool = True  # The answer is authoritative, unlike REFUSED and SERVFAIL.
-    is_cut: bool = False  # The answer is incomplete, so the reply must set the TC flag.
+
+    # Additional records to include regardless of which items are sent.
+    extras: tuple[bytes, ...] = ()
+
+    # True if the answer is authoritative. REFUSED and SERVFAIL answers are not.
+    is_ours: bool = True
+
+    is_cut: bool = False  # True if the answer is incomplete, so the reply must set the TC flag.
     considered: int = 0  # The number of instances examined to build the answer.
 
     @property

@@ -30,7 +30,8 @@ BELOW_MAX: Final = 256
 
 _ALWAYS_CURRENT_MAX: Final = 256  # Up to this many names, the index follows every change at once.
 
-# How long a larger index may lag, per name. This keeps rebuilding to a small part of the time.
+# How long an index above `_ALWAYS_CURRENT_MAX` may lag, per name. This keeps rebuilding to a small
+# part of the time.
 _STALE_PER_NAME_S: Final = 20e-6
 
 # The most instances for which the reverse lookup index is built. This bounds the memory of an index
@@ -52,8 +53,13 @@ class DottedNames:
         self._revision = revision
         self._built_at_revision: int | None = None
         self._good_until_s = 0.0
-        self._has_lagged = False  # A lookup has used the index although the revision had changed.
-        self._is_changed = False  # The names have turned out to differ after such a lookup.
+
+        # True if a lookup has used the index although the revision had changed.
+        self._has_lagged = False
+
+        # True if the names have turned out to differ after a lookup used an outdated index.
+        self._is_changed = False
+
         self._dotted: list[str] = []
         self._keys: list[str] = []
 
@@ -106,8 +112,13 @@ class CatalogView:
     def __init__(self, reads: ReadView, address: str = "") -> None:
         """Create a view. ``address`` is this node's native API address."""
         self._address = address
-        self._reads = reads  # For lookups of nodes and addresses, which are always local.
-        self._all_sites = reads.across_sites()  # For lookups by service name.
+
+        # The view of this site, for lookups of nodes and addresses, which are always local.
+        self._reads = reads
+
+        # The view for lookups by service name, which also includes remote sites.
+        self._all_sites = reads.across_sites()
+
         self._by_address = InstanceIndex(reads, _address_of)
         self._dotted_services = DottedNames(
             lambda: self._all_sites.catalog.service_names(),  # noqa: PLW0108
@@ -117,10 +128,11 @@ class CatalogView:
         # A synthetic revision for the built-in `consul` service, which is not in the catalog. It is
         # decremented on every membership change, so it never equals a real one.
         self._own_revision = 0
-        self._own_members: dict[str, str] = {}  # The cluster members at that revision.
+        self._own_members: dict[str, str] = {}  # The cluster members at `_own_revision`.
 
         self._nodes_by_address: dict[bytes, list[str]] = {}
-        # The revision of the nodes, and the members, from which that index was built.
+
+        # The revision of the nodes, and the members, from which the reverse lookup index was built.
         self._indexed_state: object = None
 
     @property

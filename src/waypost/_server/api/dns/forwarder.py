@@ -53,10 +53,11 @@ _ADDRESS_BYTES: Final = {A: 4, AAAA: 16}
 # which leaves time to try two servers.
 WAIT_S: Final = 2.0
 
-TARGET_RECORDS_MAX: Final = 256  # Copying this many for a CNAME's target takes about 1 ms.
+# The most records that are copied for a CNAME's target. Copying them takes about 1 ms.
+TARGET_RECORDS_MAX: Final = 256
 
-# The limit on concurrent queries, which the networks share. Each query opens a socket, so the node
-# could otherwise run out of file descriptors.
+# The maximum number of concurrent forwarded queries, which the networks share. Each query opens a
+# socket, so the limit prevents the node from running out of file descriptors.
 AT_ONCE_MAX: Final = 1_024
 
 # The range of RFC 6598, which Tailscale and some clouds use. `is_private` excludes it.

@@ -17,9 +17,14 @@ from waypost._server.runtime.chunking import cooperatively, in_slices
 
 log = logging.getLogger("waypost.api.dns")
 
-ANSWERS_MAX: Final = 64  # With a longer queue, resolvers would time out.
-BYTES_MAX: Final = 8 << 20  # Enough memory for the queries that arrive during a lookup.
-_QUERY_BYTES: Final = 1_024  # About what a waiting query uses in addition to its message.
+# The maximum number of answers in the queue. With a longer queue, resolvers would time out.
+ANSWERS_MAX: Final = 64
+
+# The memory limit for waiting queries. It is enough for those that arrive during a lookup.
+BYTES_MAX: Final = 8 << 20
+
+# The approximate memory that a waiting query uses in addition to its message.
+_QUERY_BYTES: Final = 1_024
 
 Deliver = Callable[[QueryResult], None]
 

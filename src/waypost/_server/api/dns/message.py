@@ -49,7 +49,10 @@ BADVERS: Final = 16
 HEADER: Final = struct.Struct("!HHHHHH")
 
 _TYPE_CLASS: Final = struct.Struct("!HH")
-RECORD_TAIL: Final = struct.Struct("!HHIH")  # After the name: type, class, TTL and data length.
+
+# The fields that follow a record's name: type, class, TTL and data length.
+RECORD_TAIL: Final = struct.Struct("!HHIH")
+
 QR: Final = 0x8000  # The message is a reply.
 AA: Final = 0x0400  # The answer is authoritative.
 TC: Final = 0x0200  # The reply is truncated.
@@ -63,8 +66,8 @@ POINTER: Final = 0xC0  # These bits mark a length byte as the start of a compres
 
 QUESTION_AT: Final = 12
 TO_QUESTION: Final = b"\xc0\x0c"  # A compression pointer to the name in the question section.
-NAME_BYTES_MAX: Final = 255  # When encoded (RFC 1035, section 2.3.4).
-LABEL_BYTES_MAX: Final = 63  # RFC 1035, section 2.3.4.
+NAME_BYTES_MAX: Final = 255  # The maximum length of an encoded name (RFC 1035, section 2.3.4).
+LABEL_BYTES_MAX: Final = 63  # The maximum length of a label (RFC 1035, section 2.3.4).
 PAYLOAD_MIN: Final = 512  # The UDP reply limit without EDNS (RFC 1035, section 4.2.1).
 
 # The UDP reply limit, even if the client advertises a larger size. It avoids IP fragmentation
@@ -72,7 +75,10 @@ PAYLOAD_MIN: Final = 512  # The UDP reply limit without EDNS (RFC 1035, section 
 PAYLOAD_MAX: Final = 1232
 
 QUERY_BYTES_MAX: Final = 4096  # The buffer for a UDP query. Real queries are much smaller.
-_EXTRA_RECORDS_MAX: Final = 8  # Real queries have at most an OPT record and a signature.
+
+# The maximum number of additional records in a query. Real queries have at most an OPT record and a
+# signature.
+_EXTRA_RECORDS_MAX: Final = 8
 
 Labels = tuple[bytes, ...]
 
@@ -81,8 +87,11 @@ class Question(msgspec.Struct, frozen=True, gc=False):
     """A parsed query, with the options that affect the format of the reply."""
 
     flags: int
-    # In lowercase. The reply copies the original question, which preserves its case (RFC 4343).
+
+    # The labels of the name, in lowercase. The reply copies the original question, which preserves
+    # its case (RFC 4343).
     labels: Labels
+
     kind: int
     rr_class: int
     end: int  # The offset of the first byte after the question section.

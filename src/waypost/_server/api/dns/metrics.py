@@ -21,7 +21,7 @@ _NAMES: Final = {
 }
 
 _CODES: Final = 16
-_RCODE_BITS: Final = 0x0F  # In the fourth byte of a header.
+_RCODE_BITS: Final = 0x0F  # The response code in the fourth byte of a header.
 _TC_BIT: Final = 0x02  # The truncation flag, in the third byte of a header.
 
 
@@ -31,7 +31,7 @@ class ReplyCounts:
     __slots__ = ("_by_code", "truncated")
 
     def __init__(self) -> None:
-        self._by_code = [0] * _CODES
+        self._by_code = [0] * _CODES  # The number of replies, indexed by response code.
         self.truncated = 0
 
     def count(self, reply: bytes) -> None:

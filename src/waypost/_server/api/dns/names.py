@@ -85,10 +85,14 @@ class OfService(msgspec.Struct, frozen=True, gc=False):
     """
 
     candidates: tuple[Candidate, ...]
-    # The grammar has longer names that end in this one, whatever the catalog holds.
+
+    # True if the grammar has longer names that end in this one, whatever the catalog holds.
     is_branch: bool = False
-    # The name is above that of every service whose name ends in a dot and one of these.
+
+    # The endings of service names. This DNS name is above that of every service whose name ends in
+    # a dot and one of these candidates.
     ends: tuple[Candidate, ...] = ()
+
     picks: tuple[Candidate, ...] = ()  # The candidates for which the name is a pick name.
 
 

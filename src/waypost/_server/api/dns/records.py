@@ -26,11 +26,11 @@ from waypost._server.api.dns.names import read_host
 from waypost._server.runtime.chunking import Steps
 from waypost.model import Record
 
-PRIORITY: Final = 1  # Of every SRV record, as in Consul.
-WEIGHT_MAX: Final = 65_535  # The SRV weight field has 16 bits.
+PRIORITY: Final = 1  # The priority of every SRV record. Consul uses the same value.
+WEIGHT_MAX: Final = 65_535  # The largest value of the 16-bit SRV weight field.
 _HAPROXY_STEP: Final = 256  # HAProxy divides each SRV weight by this number and rounds up.
 
-# A larger weight would overflow 16 bits when it is multiplied by `_HAPROXY_STEP`.
+# The largest weight that can be multiplied by `_HAPROXY_STEP` without overflowing 16 bits.
 _HAPROXY_WEIGHT_MAX: Final = 255
 
 

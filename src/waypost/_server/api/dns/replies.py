@@ -153,7 +153,10 @@ class Replies:
         self._now_s = now_s
         self._zone = zone
         self._random = random
-        self.recursion = RA if forwards else 0  # The "recursion available" flag of all replies.
+
+        # The RA (recursion available) flag of all replies, or 0.
+        self.recursion = RA if forwards else 0
+
         self.cache = ReplyCache(catalog, zone, now_s)
 
     def reply(

@@ -31,29 +31,37 @@ from waypost._server.api.dns.message import Question
 from waypost._server.api.dns.zone import Zone, ZoneData
 from waypost._server.registry.namespaces import DnsScope
 
-# The record orders to cache for each reply. More orders spread the traffic more evenly across
-# instances, but use more memory.
+# The number of different record orders to cache for each reply. More orders spread the traffic more
+# evenly across instances but use more memory.
 ORDERS: Final = 16
 
-_RESHUFFLE_EVERY: Final = 8  # A reply is served this often before one of its orders is replaced.
-_RESHUFFLE_EVERY_IF_COSTLY: Final = 64  # For a reply that is slow to shuffle.
+# The number of times a cached reply is served before one of its record orders is replaced.
+_RESHUFFLE_EVERY: Final = 8
+
+# The number of times a reply that is slow to shuffle is served before an order is replaced.
+_RESHUFFLE_EVERY_IF_COSTLY: Final = 64
+
 _SMALL_REPLY_BYTES: Final = 512  # The estimated size of a cached reply with at most one record.
 _RECORD_BYTES: Final = 80  # The estimated size of one record in a cached reply.
-TYPE_AND_CLASS_BYTES: Final = 4  # QTYPE and QCLASS, with which the question section ends.
 
-# Clients can query any number of distinct names, so the cache is cleared at this size.
+# The size of the QTYPE and QCLASS fields, with which the question section ends.
+TYPE_AND_CLASS_BYTES: Final = 4
+
+# The maximum number of cached replies. Clients can query any number of distinct names, so the cache
+# needs a limit. It is cleared when the limit is reached.
 CACHE_ENTRIES_MAX: Final = 8_192
 
 # How long the cache may grow before it is cleared, which frees the replies for unused names.
 # Rebuilding each reply once in this time costs little.
 CACHE_S: Final = 300.0
 
-# The limit on the estimated size. Limiting the entries is not enough, because the cached
-# permutations of one large TCP reply can take 1 MiB.
+# The limit on the estimated size of the cache, in bytes. Limiting the number of entries is not
+# enough, because the cached permutations of one large TCP reply can take 1 MiB.
 CACHE_BYTES_MAX: Final = 64 << 20
 
-# How long a stale answer for a large service may be served. The time to build an answer is also
-# proportional to the instances, so this limits the share of CPU time spent on rebuilding.
+# The time for which a stale answer for a large service may be served, in seconds per instance. The
+# time to build an answer is also proportional to the number of instances. Scaling both in the same
+# way limits the fraction of CPU time that is spent on rebuilding answers.
 STALE_PER_INSTANCE_S: Final = 20e-6
 
 # A query, and the scope (namespace and grants) of its client unless that sees everything.
@@ -86,7 +94,9 @@ class CachedReply:
         self.answer = answer
         self.digest = b""  # The answer's digest, or b"" until an agent needs it.
 
-        self.revision = revision  # The reply is known to be correct up to this revision.
+        # The latest catalog revision at which the reply is known to be correct.
+        self.revision = revision
+
         self.service_revisions = service_revisions
         self.good_until_s = 0.0  # Until this monotonic time, even a stale reply may be served.
 
@@ -98,7 +108,10 @@ class CachedReply:
 
         # If only a few of many records fit in the reply, sampling them is cheaper than shuffling.
         items = answer.items
-        self._cumulative_weights: list[float] = []  # Empty unless the records are sampled.
+
+        # The running total of the weights if the records are sampled, or else an empty list.
+        self._cumulative_weights: list[float] = []
+
         is_sampled = len(items) > MANY and 2 * self._records_that_fit() < len(items)
         if is_sampled or answer.takes_one:
             self._cumulative_weights = list(itertools.accumulate(item.weight for item in items))
@@ -167,7 +180,10 @@ class Stamp(msgspec.Struct, frozen=True, gc=False):
     """The state of the node when a lookup began, which later shows if its answer is outdated."""
 
     revision: int
-    service_revisions: tuple[int | None, ...]  # Of the services that the answer depends on.
+
+    # The revision of each service that the answer depends on.
+    service_revisions: tuple[int | None, ...]
+
     generation: int  # The number of times that `ReplyCache.forget` had been called.
 
 

@@ -40,7 +40,8 @@ REPORTED_NS: Final = 600 * 1_000_000_000
 
 log = logging.getLogger("waypost.api.dns")
 
-_REFUSALS_PER_MINUTE: Final = 5  # Few refused names are logged, because DNS needs no token.
+# How many refused names are logged. The number is small, because DNS needs no token.
+_REFUSALS_PER_MINUTE: Final = 5
 
 # How many random TCP ports to try for one that is also free for UDP. Collisions are rare.
 _BIND_ATTEMPTS: Final = 16
@@ -64,7 +65,7 @@ class RefusedQueries:
         self._node = node
         self._zone = zone
         self._view = view
-        self._refusals: dict[str, _Refusal] = {}  # By service, oldest first.
+        self._refusals: dict[str, _Refusal] = {}  # The refusals by service, oldest first.
 
     def note(self, query: bytes, address: str, *, is_remote: bool) -> None:
         """Record a refused query, if it is about a registered service."""

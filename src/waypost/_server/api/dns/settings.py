@@ -8,17 +8,22 @@ import msgspec
 from waypost._base.protocol.calls.service_hosts import DOMAINS
 
 DATACENTER: Final = "dc1"
-TTL_S_MAX: Final = 86_400  # Many resolvers cap TTLs at one day anyway.
+
+# The largest configurable TTL. Many resolvers cap TTLs at one day anyway.
+TTL_S_MAX: Final = 86_400
 
 
 class DnsSettings(msgspec.Struct, frozen=True, gc=False):
     """The TTLs, upstream servers and domains of the DNS API."""
 
-    ttl_s: int = 0  # The default for records and negative answers.
-    ttls_s: Mapping[str, int] = {}  # Overrides, by service name.
+    ttl_s: int = 0  # The default TTL for records and negative answers.
+    ttls_s: Mapping[str, int] = {}  # TTL overrides, keyed by service name.
     # The IP addresses and ports of the upstream servers for external names.
     forward: tuple[tuple[str, int], ...] = ()
-    domains: tuple[str, ...] = DOMAINS  # Answers to reverse lookups use the first one.
+
+    # The domains that the registry serves. Answers to reverse lookups use the first domain.
+    domains: tuple[str, ...] = DOMAINS
+
     datacenter: str = DATACENTER
 
     def ttl_of(self, service: str) -> int:

@@ -22,7 +22,8 @@ from waypost.errors import Overloaded
 # order of seconds.
 IDLE_S: Final = 30.0
 
-# Most queries use UDP, so a low limit is enough and leaves file descriptors for the other APIs.
+# The maximum number of TCP connections. Most queries use UDP, so a low limit is enough and leaves
+# file descriptors for the other APIs.
 CONNECTIONS_MAX: Final = 1_000
 
 _LENGTH: Final = struct.Struct("!H")

@@ -30,11 +30,13 @@ BYTES_PER_S: Final = 1 << 20
 # short bursts, but does not allow a sustained flood.
 BURST_S: Final = 1.0
 
-# With this many client networks, all token buckets are reset. An attacker gains nothing by forcing
-# a reset, because filling the table takes more traffic than the reset would let through.
+# The maximum number of client networks to track. All token buckets are reset when the limit is
+# reached. An attacker gains nothing by forcing a reset, because filling the table takes more
+# traffic than the reset would let through.
 NETWORKS_MAX: Final = 16_384
 
-# A /56 prefix is a typical allocation for one site. BIND uses the same default.
+# The length of the prefix that identifies an IPv6 client network, in bytes. Seven bytes are a /56
+# prefix, which is a typical allocation for one site. BIND uses the same default.
 _IPV6_NETWORK_BYTES: Final = 7
 
 log = logging.getLogger("waypost.api.dns")
@@ -43,7 +45,8 @@ log = logging.getLogger("waypost.api.dns")
 # prevents DNS traffic from starving other tasks.
 BATCH: Final = 64
 
-# The socket's receive buffer can then hold thousands of queries while the event loop is busy.
+# The requested size of the socket's receive buffer. The buffer can hold thousands of queries while
+# the event loop is busy.
 RECEIVE_BYTES: Final = 4 << 20
 
 Address = tuple[Any, ...]
@@ -65,10 +68,12 @@ _IPV6_PKTINFO: Final = 50
 # `struct in_pktinfo`: the interface, the local address and the packet's destination.
 _INFO_V4: Final = struct.Struct("=i4s4s")
 
-_ANCILLARY_BYTES: Final = 64  # Must hold one IPv4 or IPv6 packet info message.
+# The size of the buffer for ancillary data. The buffer must hold one IPv4 or IPv6 packet info
+# message.
+_ANCILLARY_BYTES: Final = 64
 
-# Replies to loopback addresses are never rate limited. Most clients are local, so checking this
-# prefix inline saves a function call for most replies.
+# The prefix of IPv4 loopback addresses. Replies to these addresses are never rate limited. Most
+# clients are local, so checking the prefix inline saves a function call for most replies.
 _LOCAL: Final = "127."
 
 

@@ -57,14 +57,19 @@ CHAIN_MAX: Final = 8
 # The most CNAME targets in an agent's copy of an answer. Each costs an upstream query.
 _TARGETS_MAX: Final = 8
 
-_TARGETS_S: Final = 0.3  # The timeout for those queries. An agent waits longer.
+# The timeout for the upstream queries about CNAME targets. It is shorter than the time that an
+# agent waits.
+_TARGETS_S: Final = 0.3
 
 
 class Completion(NamedTuple):
     """The records that follow a CNAME record in a reply."""
 
     records: Sequence[bytes] = ()
-    is_cut: bool = False  # The target has more records than fit, so the client should use TCP.
+
+    # True if the target has more records than fit, so the client should use TCP.
+    is_cut: bool = False
+
     # False if the machine's resolver has failed. The client's resolver may still succeed.
     is_known: bool = True
     services: tuple[str, ...] = ()  # The services that the records depend on.

@@ -70,19 +70,24 @@ from waypost._server.registry.reads.own_service import OWN_SERVICE
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost.model import Record, dotted_name, is_resolvable
 
-# With older data, the node answers SERVFAIL instead of NXDOMAIN. The limit is longer than a leader
-# election, so that an election does not cause SERVFAIL answers.
+# The maximum age of this node's data for which the node may still answer NXDOMAIN. With older data,
+# the node answers SERVFAIL instead. The limit is longer than a leader election, so that an election
+# does not cause SERVFAIL answers.
 NEGATIVE_AGE_MS_MAX: Final = 10_000
 
-# More could never fit in an answer. A TCP message holds at most 65,535 bytes, and the smallest
-# address record takes 16 bytes.
+# The maximum number of records per answer. More records could never fit. A TCP message holds at
+# most 65,535 bytes, and the smallest address record takes 16 bytes.
 RECORDS_MAX: Final = 4_096
 
-SRV_RECORDS_MAX: Final = 2_048  # More would not fit in a 64 KiB message.
-LARGE: Final = 1_000  # With more instances, an answer takes over 10 ms, and is built in steps.
+# The maximum number of SRV records per answer. More would not fit in a 64 KiB DNS message.
+SRV_RECORDS_MAX: Final = 2_048
 
-# The approximate limit per answer if a rule splits calls among versions. SRV weights only give the
-# right proportions if the client receives all records, and this many fit in a TCP message.
+# The instance count above which an answer is built in steps, because it takes over 10 ms.
+LARGE: Final = 1_000
+
+# The approximate maximum number of records per answer if a rule splits calls among versions. SRV
+# weights only give the right proportions if the client receives all records of the answer. This
+# many records fit in a TCP message.
 SPLIT_RECORDS_MAX: Final = 1_000
 
 # A reply to a pick name has one record, so only the size of an agent's copy limits the choice.
@@ -178,7 +183,9 @@ class Zone:
         self._settings = settings
         self.names = Names(settings.domains, settings.datacenter, other_sites)
         self._has_sites = bool(other_sites)
-        self.own_address: bytes | None = None  # The packed IP address, or None if it is unknown.
+
+        # This server's packed IP address, or None if it is unknown.
+        self.own_address: bytes | None = None
 
     def answer(
         self, question: Question, scope: DnsScope | None = None

@@ -89,7 +89,8 @@ def response_of(parts: list[bytes], content_type: bytes, headers: Headers) -> Re
 # connection waits for it, and calls `at_once` again with the future in `request.awaited`.
 AtOnce = BufferedResponse | asyncio.Future[None] | None
 
-# Gets the request as its first argument, and the path parameters as keyword arguments.
+# A request handler. It receives the request as its first argument and the path parameters as
+# keyword arguments.
 Handler = Callable[..., Awaitable[Response]]
 
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -99,11 +100,11 @@ class HttpApi[Route: AnyRoute](ABC):
     """An API that routes requests to handlers and converts their errors to responses."""
 
     name = "http"  # The protocol's name in the change history.
-    has_login = False  # The protocol has its own login mechanism. See `token_hashes_of`.
+    has_login = False  # True if the protocol has its own login mechanism. See `token_hashes_of`.
 
     def __init__(self, router: Router[Route], reads: ReadView) -> None:
         self.router = router
-        self.reads = reads  # The handlers must read all catalog data through this view.
+        self.reads = reads  # The view through which this API's handlers must read all catalog data.
 
     @abstractmethod
     def filtered_for(self, reads: ReadView) -> Self:

@@ -40,21 +40,22 @@ from waypost.errors import Overloaded
 
 log = logging.getLogger("waypost.api.http")
 
-# If the server closes an idle connection just as the client sends a request, the request fails, and
-# clients do not retry a PUT. To let the client close first, this is longer than the idle timeouts
-# of common clients: 90 s in Go, 5 minutes in OkHttp and Prometheus, and 10 minutes in Google's load
-# balancers. CONNECTIONS_MAX limits the cost of idle connections.
+# How long a connection may stay idle between requests. If the server closes a connection just as
+# the client sends a request, the request fails, and clients do not retry a PUT. To let the client
+# close first, this timeout is longer than the idle timeouts of common clients: 90 s in Go, 5
+# minutes in OkHttp and Prometheus, and 10 minutes in Google's load balancers. `CONNECTIONS_MAX`
+# limits the cost of idle connections.
 IDLE_MS: Final = 620_000
 
 # How long input is discarded before a connection closes. Closing a socket that has unread input
 # sends a TCP reset, which could prevent the client from reading the response.
 LINGER_S: Final = 2.0
 
-# For a request that is refused to make room for another.
+# The error for a request that is refused to make room for another.
 _DISPLACED: Final = "Too many requests without a token are in progress. Send a token, or try again."
 
-# Sent to an agent before its idle connection is closed. If the agent has just sent a request, it
-# learns that the request was not read and can be retried.
+# The response that is sent to an agent before its idle connection is closed. If the agent has just
+# sent a request, it learns that the request was not read and can be retried.
 _RETRY_RESPONSE: Final = (
     b"HTTP/1.1 421 Misdirected Request\r\nconnection: close\r\ncontent-length: 0\r\n\r\n"
 )
@@ -103,14 +104,17 @@ class HttpConnection(asyncio.Protocol):
         self._network = ""
 
         # Parsed requests
-        self._requests: deque[Request] = deque()  # In order. Only the first is being handled.
+
+        # The pending requests, in order. Only the first is being handled.
+        self._requests: deque[Request] = deque()
+
         # True inside `process_pending`, which a handler may cause to be called again.
         self._is_processing = False
 
         # Input
         self._arrived = b""  # The input from this iteration of the event loop.
         self._reader: RequestReader
-        self._is_deferred = False  # `_continue` is waiting for a time slice.
+        self._is_deferred = False  # True while `_continue` is waiting for a time slice.
         self._waiting_account = ""  # The account in whose turn the connection was last deferred.
 
         # Idleness

@@ -46,10 +46,11 @@ from waypost.errors import Unauthenticated, WaypostError
 # The start of the Accept header of a page load. Java's HTTP client also lists text/html first.
 _NAVIGATION: Final = "text/html,application/xhtml+xml"
 
-_HEALTH_PATHS: Final = ("/healthz", "/readyz")  # They need no token.
+# The paths of the liveness and readiness probes, which need no token.
+_HEALTH_PATHS: Final = ("/healthz", "/readyz")
 
-# The cache of APIs that are filtered for one identity is cleared at this size, so that memory use
-# does not grow with the number of identities.
+# The maximum number of cached API objects that are filtered for a specific identity. The cache is
+# cleared when it is full, so memory use does not grow with the number of identities.
 FILTERED_APIS_MAX: Final = 2_048
 
 _PROXY_HEADERS: Final = ("forwarded", "x-forwarded-for", "via")
@@ -61,18 +62,22 @@ class _Access(msgspec.Struct, frozen=True):
     """The result of authenticating a request."""
 
     principal: Principal | None
-    grants: Grants | None  # As they were at the time of authentication.
+    grants: Grants | None  # The principal's grants at the time of authentication.
     account: str  # The name under which the scheduler shares out time to the request's work.
     namespace: str
-    api: AnyApi  # Filtered if the grants require that.
-    api_principal: Principal | None  # The copy with which a filtered `api` checks its reads.
+    api: AnyApi  # The API that serves the request, which is filtered if the grants require that.
+
+    # The copy of the principal with which a filtered `api` checks its reads, or else None.
+    api_principal: Principal | None
 
 
 class _FilteredApi(NamedTuple):
     """A filtered copy of an API, which all requests of one identity share."""
 
     api: AnyApi
-    principal: Principal  # The API's own copy, which does not belong to any one request.
+
+    # The API's own copy of the principal, which does not belong to any one request.
+    principal: Principal
 
 
 class Proxies:
@@ -141,10 +146,12 @@ class ApiDispatcher:
         self.connection_tracker = registry.connection_tracker
 
         self._mode: AuthMode = "open"
-        self._access_version = 0  # Changes with the mode and with any identity.
-        # By the identity's name and the unfiltered API.
+        self._access_version = 0  # A number that changes with the mode and with any identity.
+
+        # Filtered copies of the APIs, keyed by identity name and unfiltered API.
         self._filtered: dict[tuple[str, AnyApi], _FilteredApi] = {}
-        # These requests are authorized again if an identity changes.
+
+        # The requests in progress, which are authorized again if an identity changes.
         self._in_progress: dict[Request, _Access] = {}
 
     def account_of(self, token: str, address: str) -> str:

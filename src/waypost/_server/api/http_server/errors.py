@@ -33,7 +33,7 @@ from waypost.errors import (
     WaypostError,
 )
 
-# Marks an expired token. Most APIs have no field for Waypost's error code.
+# The header that marks an expired token. Most APIs have no field for Waypost's error code.
 ERROR_HEADER: Final = "x-waypost-error"
 
 

@@ -33,8 +33,8 @@ if sys.platform != "linux":
 
 log = logging.getLogger("waypost.api.http")
 
-# Names under these domains cannot be registered publicly (RFC 6761, 6762 and 8375, and ICANN's 2024
-# resolution on "internal"). Kubernetes uses "svc" in short service names.
+# Domains under which names cannot be registered publicly. The sources are RFC 6761, 6762 and 8375,
+# and ICANN's 2024 resolution on `internal`. Kubernetes uses `svc` in short service names.
 PRIVATE_DOMAINS: Final = ("localhost", "local", "internal", "svc", "home.arpa", "test")
 
 # A label that has a digit, "_" or "-", such as "1" or "shop_default".
@@ -43,10 +43,17 @@ _PRIVATE_LABEL: Final = re.compile(r"[a-z]*[0-9_-][a-z0-9_-]*")
 # The ioctl that returns an interface's IPv4 address. See netdevice(7).
 _SIOCGIFADDR: Final = 0x8915
 _IFREQ_BYTES: Final = 40
-_IFREQ_ADDRESS: Final = slice(20, 24)  # Where the ioctl's `struct ifreq` has that address.
 
-_CACHE_MAX: Final = 1_024  # Cached results of checks. Clients can send arbitrary Host headers.
-_LOGGED_MAX: Final = 100  # Distinct rejected hosts, so that an attacker cannot flood the log.
+# The position of the IPv4 address in the ioctl's `struct ifreq`.
+_IFREQ_ADDRESS: Final = slice(20, 24)
+
+# The maximum number of Host header values whose check result is cached. Clients can send arbitrary
+# values, so the cache must be bounded.
+_CACHE_MAX: Final = 1_024
+
+# The maximum number of distinct rejected host names to log. The limit prevents an attacker from
+# flooding the log.
+_LOGGED_MAX: Final = 100
 
 
 class Hosts:

@@ -18,14 +18,14 @@ from waypost._server.indexes import discard_from
 from waypost._server.registry.auth.connections import ConnectionTracker
 from waypost._server.transport.fd_limits import Files
 
-# Bounds memory use where the open-file limit is very high. It is twice the connections that a
-# tenant may have by default.
+# The maximum number of open HTTP connections. This limit bounds memory use on systems where the
+# open-file limit is very high. It is twice the connections that a tenant may have by default.
 CONNECTIONS_MAX: Final = 32_768
 
 IDLE_FILES_DIVISOR: Final = 4  # Idle connections may use a quarter of the open-file limit.
 
-# The eviction order is updated once so many connections have changed. An update cannot be split,
-# and this many take about a millisecond.
+# The number of changed connections at which the eviction order is updated. An update cannot be
+# split, and this many connections take about a millisecond.
 CHANGED_MAX: Final = 256
 
 FULL: Final = "This node has reached its connection limit. Try another node."
@@ -107,7 +107,7 @@ class HttpConnections:
         self._files = files
         dispatcher.connection_tracker.capacities["http"] = CONNECTIONS_MAX
         self.open: dict[Closable, None] = {}
-        self._idle = EvictionOrder[Closable]()  # By their `idle_group`.
+        self._idle = EvictionOrder[Closable]()  # The idle connections, by their `idle_group`.
         # The connections whose state has changed since `_idle` was updated. Every request changes
         # the order of `_idle`, but only `make_room` reads it, so updates in batches are cheaper.
         self.changed: set[Closable] = set()

@@ -36,7 +36,9 @@ class OperatorServer:
         self._host = _ANY.get(host, host)
         self._server: asyncio.Server | None = None
         self._files: list[Path] = []
-        self.link_name = ""  # The symlink that this node has created, or "" if it has none.
+
+        # The name of the symlink that this node has created, or "" if it has none.
+        self.link_name = ""
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
         """Listen on the socket. With ``is_default``, also create the link that commands follow."""

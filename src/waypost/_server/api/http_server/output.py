@@ -39,11 +39,13 @@ class Output:
 
         self._outbox = b""
 
-        self.is_full = False  # The write buffer is full, from `pause` until `resume`.
-        # Exists while `is_full`, and `resume` completes it.
+        self.is_full = False  # True from `pause` until `resume`, while the write buffer is full.
+
+        # The future that `resume` completes, which exists while `is_full` is true.
         self._drained: asyncio.Future[None] | None = None
-        # The client's limit identifies a body that it has yet to read by its `id`. This reference
-        # keeps Python from giving that `id` to another object.
+
+        # The response body that the client has yet to read. The client's limit identifies the body
+        # by its `id`. This reference keeps Python from giving that `id` to another object.
         self._unread_body = b""
 
     def attach(self, transport: asyncio.Transport, client_info: ClientInfo) -> None:

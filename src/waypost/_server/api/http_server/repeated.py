@@ -18,11 +18,13 @@ from waypost.model._limits import HEADER_FIELDS_MAX
 # take less than 2 MiB.
 REPEATED_BYTES_MAX: Final = 1_024
 
-# Clients can send any number of different requests, so a table is cleared at this size.
+# The maximum number of entries in each table. Clients can send any number of different requests, so
+# a table is cleared when it is full.
 _REPEATED_MAX: Final = 1_024
 
 _HEAD_END: Final = b"\r\n\r\n"
-# A request line that is valid, is short and needs no decoding.
+
+# Matches a request line that is valid, is short and needs no decoding.
 _match_line: Final = re.compile(
     rb"(GET|PUT|POST|DELETE) (/[A-Za-z0-9/._~:@-]{0,512})(?:\?([A-Za-z0-9=&._-]{1,128}))? HTTP/1\.1"
 ).fullmatch

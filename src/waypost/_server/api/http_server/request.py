@@ -33,11 +33,11 @@ class HttpClient(msgspec.Struct, kw_only=True):
     address: str
     info: ClientInfo
     scheme: str = "http"
-    is_exposed: bool = False  # The client is on another machine and does not use TLS.
+    is_exposed: bool = False  # True if the client is on another machine and does not use TLS.
     own_host: str = ""  # The address of this machine that the client connected to.
     operator: Principal | None = None  # The principal of all requests on the operator socket.
     agent: ForwardingAgent | None = None
-    is_forwarded: bool = False  # This is a copy for one request from a trusted proxy.
+    is_forwarded: bool = False  # True if this is a copy for one request from a trusted proxy.
     # The latest valid credentials and their authentication result, kept by ApiDispatcher.
     cached: tuple[object, Any] = None, None
 
@@ -46,17 +46,21 @@ class RequestHead(msgspec.Struct, frozen=True, gc=False):
     """The parsed request line and headers, which identical requests share."""
 
     method: str
-    path: str  # Percent-decoded.
+    path: str  # The percent-decoded path.
     raw_path: bytes
     query_string: bytes
-    # By lowercase name. The values of a repeated header are joined with commas.
+
+    # The values by lowercase name. The values of a repeated header are joined with commas.
     headers: dict[str, str]
+
     header_count: int = 0
     header_bytes: int = 0
     has_body: bool = False
     http_version: str = "1.1"
-    keeps_alive: bool = True  # The client wants to keep the connection open.
-    is_ordinary: bool = False  # Known to be short, and to have no percent-encoded characters.
+    keeps_alive: bool = True  # True if the client wants to keep the connection open.
+
+    # True if the head is known to be short and to have no percent-encoded characters.
+    is_ordinary: bool = False
 
 
 class Connection(Protocol):
@@ -103,30 +107,39 @@ class Request(msgspec.Struct, eq=False):
     method: str
     path: str
     query_string: bytes
-    headers: dict[str, str]  # Replace the dict to change it, because other requests may share it.
-    keeps_alive: bool  # The connection stays open after the response.
+
+    # The headers. Replace the dict to change them, because other requests may share it.
+    headers: dict[str, str]
+
+    keeps_alive: bool  # True if the connection stays open after the response.
     body: bytes | None  # The whole body, or None while `read_body` would have to wait for it.
-    is_complete: bool  # The whole request has arrived.
+    is_complete: bool  # True once the whole request has arrived.
     _buffer: bytes  # The part of the body that has arrived and that the handler has not read.
-    _received_bytes: int  # Of the body.
+    _received_bytes: int  # The number of body bytes that have arrived.
     # The client's default namespace, which authentication sets for the handler.
     namespace: str = ""
 
     # The response
-    is_responding: bool = False  # The response's head has been written.
-    is_over: bool = False  # The whole response has been written.
+    is_responding: bool = False  # True once the response's head has been written.
+    is_over: bool = False  # True once the whole response has been written.
     _is_chunked: bool = False
-    # Of the body that stays in memory while it is sent. See `start_response`.
+
+    # The size of the body that stays in memory while it is sent. See `start_response`.
     _retained_bytes: int = 0
+
     _retained_key: Hashable = None
 
     # Ending early
-    _is_gone: bool = False  # The client has disconnected, or the handler was canceled.
-    is_held_back: bool = False  # The handler waits before it has any effect. See `held_back`.
-    # The handler was canceled because the principal's permissions changed.
+    _is_gone: bool = False  # True if the client has disconnected or the handler was canceled.
+
+    # True while the handler waits before it has any effect. See `held_back`.
+    is_held_back: bool = False
+
+    # True if the handler was canceled because the principal's permissions have changed.
     is_revoked: bool = False
-    # The request was restarted after such a cancellation. A blocking query must not wait for its
-    # full time again, which would exceed the client's timeout.
+
+    # True if the request was restarted because the principal's permissions changed. A blocking
+    # query must not wait for its full time again, which would exceed the client's timeout.
     is_repeated: bool = False
 
     # The progress of the handler. The connection sets these fields.
@@ -136,15 +149,20 @@ class Request(msgspec.Struct, eq=False):
     # The future that `HttpApi.at_once` has returned in order to be called again later. Unlike
     # `task`, it stays set once it is done, so that the API can read its result.
     awaited: asyncio.Future[None] | None = None
-    awaited_since: float = 0.0  # The `perf_counter` time when that wait began, or 0. For metrics.
+
+    # The `perf_counter` time at which the wait for `awaited` began, or 0. Metrics use it.
+    awaited_since: float = 0.0
 
     # The handler's waits for the client
 
-    # `read_chunk` waits on it for more of the body.
+    # The future on which `read_chunk` waits for more of the body.
     _body_waiter: asyncio.Future[None] | None = None
+
     _has_waited_for_body: bool = False
-    _gone_future: asyncio.Future[None] | None = None  # What `disconnected` has returned.
-    _discards_body: bool = False  # The handler has called `disconnected`, and so reads no more.
+    _gone_future: asyncio.Future[None] | None = None  # The future that `disconnected` has returned.
+
+    # True once the handler has called `disconnected`, after which it reads no more.
+    _discards_body: bool = False
 
     @staticmethod
     def of(

@@ -205,7 +205,10 @@ class RequestReader:
         # The unparsed input after `requests`, in pieces of at most CHUNK_BYTES.
         self.chunks: deque[bytes] = deque()
         self.is_reading_paused = False
-        self.is_discarding = False  # The connection is closing, so input is dropped unparsed.
+
+        # True once the connection is closing. Input is then dropped instead of parsed.
+        self.is_discarding = False
+
         self._linger_bytes_left = LINGER_BYTES
 
         self.receiving: Request | None = None  # The last request, while its body is still arriving.
@@ -214,7 +217,7 @@ class RequestReader:
         self._head_timer: asyncio.TimerHandle | None = None
         self._unfinished_head_bytes = 0
 
-        self.held_bytes = 0  # What currently counts toward the client's limit.
+        self.held_bytes = 0  # The size that currently counts toward the client's limit.
 
     @property
     def is_in_request(self) -> bool:

@@ -30,10 +30,15 @@ UNREAD_MS: Final = 30_000
 
 # How long a shutdown waits for responses in progress, so that it takes under one second in all.
 STOP_S: Final = 0.8
-# Random ports to try. `suits` accepts most, so this only guards against an endless loop.
+
+# The maximum number of random ports to try when looking for a suitable port. The `suits` callback
+# accepts most ports, so the limit only guards against an endless loop.
 _BIND_ATTEMPTS: Final = 50
-# Extra connections per iteration. They take about 10 ms, and 32 iterations empty a full backlog.
+
+# The number of extra connections that a server accepts per iteration. This takes about 10 ms, and
+# empties a full backlog in 32 iterations.
 _ACCEPTED_AT_ONCE: Final = 128
+
 # How often a shutdown checks whether all connections have closed. A longer step would delay it.
 _STEP_S: Final = 0.005
 
@@ -57,7 +62,7 @@ class HttpServer:
         self._port = port
         self._servers: list[asyncio.Server] = []
         self._tls_listeners: list[TlsListener] = []
-        self._is_accepting = False  # A call of `_accept_backlog` is scheduled.
+        self._is_accepting = False  # True while a call of `_accept_backlog` is scheduled.
         self._connecting: set[asyncio.Task[None]] = set()
 
     async def start(self) -> tuple[str, int]:

@@ -7,7 +7,8 @@ from functools import lru_cache
 from typing import Final
 from urllib.parse import parse_qsl
 
-TOKEN_HEADER: Final = "x-consul-token"  # Every API accepts it instead of Authorization.
+# The header that every API accepts instead of `Authorization`.
+TOKEN_HEADER: Final = "x-consul-token"
 
 # The console adds this header to its requests, and pages of other origins cannot send it. The proxy
 # of `waypost ui` sends the value "proxy". It forwards no cookie, so it cannot log in.

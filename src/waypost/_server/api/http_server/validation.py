@@ -24,8 +24,8 @@ from waypost._server.api.http_server.request import Request, RequestHead
 from waypost.errors import Invalid, did_you_mean, none_of
 from waypost.model._limits import BODY_BYTES_MAX, HEAD_BYTES_MAX, HEADER_FIELDS_MAX, URL_BYTES_MAX
 
-# Keeps a slow client from occupying a task indefinitely. A whole body of the maximum size still
-# arrives in time at 1 Mbit/s.
+# The timeout for receiving a complete request body. The timeout prevents a slow client from
+# occupying a task indefinitely. A body of the maximum size still arrives in time at 1 Mbit/s.
 BODY_TIMEOUT_S: Final = 10.0
 
 # These headers show that a request came from a proxy, a browser, a call by name or a probe. Calls

@@ -88,10 +88,13 @@ class NativeConnection(FramedConnection):
         self._on_open = on_open
         self._on_close = on_close
         self._reader = FrameReader(REQUEST_BYTES_MAX)
-        self._unfinished_bytes = 0  # An incomplete frame counts toward the client's limit.
+
+        # The size of the incomplete frame that counts toward the client's limit.
+        self._unfinished_bytes = 0
+
         self._opened_ns = self.last_contact_ns
         self._is_node_stopping = False
-        self.is_going_away = False  # The client has been asked to move to another node.
+        self.is_going_away = False  # True if the client has been asked to move to another node.
         self.handler = RequestHandler(self, node, features, agent_apis)
 
     # asyncio callbacks

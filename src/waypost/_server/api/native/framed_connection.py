@@ -22,8 +22,8 @@ from waypost.errors import Denied, Unauthenticated, WaypostError
 # is longer than a typical network round trip.
 LINGER_S: Final = 1.0
 
-# Above this many writes, the connection stops reading. This bounds the memory that one client can
-# use, and is high enough for clients that pipeline many writes.
+# The number of in-flight writes above which the connection stops reading. The limit bounds the
+# memory that one client can use, and is high enough for clients that pipeline many writes.
 WRITES_UNDER_WAY_MAX: Final = 1_024
 
 # The idle time after which the server pings a client, or repeats an unanswered ping. Connections
@@ -85,20 +85,29 @@ class FramedConnection(asyncio.Protocol, ABC):
         # The frames that wait for reading to resume or for a time slice, in order.
         self._held_back: list[Frame] = []
         self._writes_in_flight = 0
-        self._is_open = False  # True from the start until `hang_up`, a handover or a disconnect.
+
+        # True from the start of the connection until `hang_up`, a handover or its loss.
+        self._is_open = False
+
         self._is_building = False
         self._is_reading = True
-        self._is_resuming = False  # A call of `_resume` is scheduled.
+        self._is_resuming = False  # True while a call of `_resume` is scheduled.
         # The write buffer's size when `_extend_idle_deadline` last checked it.
         self._last_buffer_size = 0
         self._outbox = bytearray()
-        # The latest chunk contained several requests, so responses are buffered and sent together.
+
+        # True if the most recently received chunk contained several requests. In that case,
+        # responses are buffered and sent together.
         self._is_pipelining = False
+
         self.client_info: ClientInfo
         self.transport: asyncio.Transport | None = None
         self.is_tls = False
-        self.is_slow = False  # The write buffer is full, because the client reads too slowly.
-        self.was_reset = False  # The connection ended with an error.
+
+        # True while the write buffer is full, because the client reads too slowly.
+        self.is_slow = False
+
+        self.was_reset = False  # True if the connection ended with an error.
         self.last_contact_ns = clock()
         self._pinged_ns = self.last_contact_ns
         self.echoed = 0  # The latest nonzero ping id that the client returned in a PONG frame.

@@ -50,8 +50,8 @@ _ADMIN_ACTIONS: Final = {
     wire.APPLICATION: "read or write the record of an application",
 }
 
-# The permission for these depends on the name of a service or a machine, so they are checked after
-# their body has been decoded.
+# The request kinds whose permission check depends on the name of a service or a machine. The name
+# is in the request body, so these requests are checked after the body has been decoded.
 _PER_SERVICE_REQUESTS: Final = (
     wire.WATCH,
     wire.READY,
@@ -69,7 +69,7 @@ _PER_SERVICE_REQUESTS: Final = (
     wire.AGENT_DNS,
 )
 
-# These are allowed before the handshake is done.
+# The request kinds that are allowed before the handshake is done.
 _FIRST_REQUESTS: Final = (wire.HELLO, wire.LOGIN, wire.STANDING, peer_frames.INVITED)
 
 

@@ -28,8 +28,9 @@ _INSPECTED_BYTES_MAX: Final = 1 << 20
 
 _TAG_BYTES: Final = 64  # The approximate memory of a decoded tag, in addition to its text.
 
-# With more instances in the catalog, the service list is built in a task that yields to the event
-# loop, so that other requests are not delayed.
+# The largest instance count for which the service list is built synchronously. If the catalog has
+# more instances, the list is built in a task that periodically yields to the event loop, so that
+# other requests are not delayed.
 _LISTED_AT_ONCE: Final = 2_000
 
 

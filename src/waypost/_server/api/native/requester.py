@@ -22,13 +22,14 @@ from waypost._server.runtime.scheduler import ACCOUNT, Priority
 from waypost.errors import Overloaded, Unavailable, WaypostError
 from waypost.model._limits import STRING_CHARS_MAX
 
-# With fewer running tasks, an urgent request's memory is not counted. An agent's report is the only
-# urgent request, and an agent sends one at a time.
+# The number of running tasks below which an urgent request's memory is not counted. An agent's
+# report is the only urgent request, and an agent sends one at a time.
 _URGENT_TASKS_MAX: Final = 4
 
 _TASK_BYTES: Final = 1_024  # The approximate memory of a waiting task.
 
-Work = Callable[[], Coroutine[Any, Any, object]]  # Returns the body of a response.
+# An async function that returns the body of a response.
+Work = Callable[[], Coroutine[Any, Any, object]]
 
 
 class Requester:
@@ -52,9 +53,11 @@ class Requester:
         self.connection = connection
         self.node = node
         self.features = features
-        # None if the client is anonymous and authentication is not enforced.
+
+        # The principal, or None if the client is anonymous and authentication is not enforced.
         self.principal: Principal | None = None
-        self.reads: ReadView  # Of the local site.
+
+        self.reads: ReadView  # The view of the local site.
         self.reads_across_sites: ReadView
         # The identity's stamp when this connection last requested a certificate for mutual TLS, or
         # None if no identity has requested one here. The stamp is a value in all of an identity's

@@ -24,7 +24,8 @@ from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport.port import NativePort
 
-# Much shorter than `wire.DEADLINE_MS`, so a dead connection is closed soon after its deadline.
+# The interval between checks for idle connections. The interval is much shorter than
+# `wire.DEADLINE_MS`, so a dead connection is closed soon after its deadline.
 _IDLE_CHECK_S: Final = 1.0
 
 # Clients get the list of nodes once it has not changed for this many idle checks. This avoids
@@ -39,24 +40,25 @@ _GOING_S: Final = 0.2
 # client that has stopped reading cannot delay the shutdown.
 _FLUSHING_S: Final = 0.2
 
-# The most clients that are asked to move at the same time, so that their reconnections do not flood
-# the other nodes.
+# The maximum number of clients that are asked to move to another node at the same time. The limit
+# prevents a flood of reconnections to the other nodes.
 LEAVING_MAX: Final = 64
 
-# How long shutdown waits for clients to move. This is well below the default termination grace
-# period in Kubernetes, which is 30 s.
+# The maximum time that shutdown waits for clients to move to other nodes. The value is well below
+# the default termination grace period in Kubernetes, which is 30 s.
 _LEAVING_S_MAX: Final = 10.0
 
-# A client that is still connected this many rebalancing rounds after it was asked to move has
-# decided to stay, and may be asked again.
+# The number of rebalancing rounds to wait for a client to move to another node. A client that is
+# still connected after these rounds has decided to stay, and may be asked again.
 _SENT_HISTORY_MAX: Final = 10
 
 # How long shutdown waits for a client to disconnect before it asks more clients to move, so that
 # unresponsive clients do not delay the others.
 _STEP_S: Final = 0.25
 
-# If no client disconnects for this many steps in a row (2 s in total), the remaining ones are
-# unlikely to move, so shutdown continues without them.
+# The number of consecutive `_STEP_S` intervals that shutdown waits without progress. If no client
+# disconnects during this time (2 s in total), the remaining clients are unlikely to move to another
+# node, so shutdown continues without them.
 _IDLE_STEPS_MAX: Final = 8
 
 
@@ -80,7 +82,10 @@ class NativeServer:
         self._agent_apis = agent_apis
         self._host = host
         self._port = port
-        self._connections: dict[NativeConnection, None] = {}  # An ordered set.
+
+        # The open connections. The dict serves as an ordered set.
+        self._connections: dict[NativeConnection, None] = {}
+
         self._all_left = asyncio.Event()
         # While all clients are being moved, the connections that have yet to be asked.
         self._to_notify: list[NativeConnection] = []

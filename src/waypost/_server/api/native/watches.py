@@ -39,7 +39,8 @@ from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
 from waypost.model import ServiceName, validate_service
 
-RULES_PER_FRAME: Final = 256  # With this many services, even the largest rules fit a frame.
+# The number of services per `RULES` frame. Even the largest rules then fit the frame limit.
+RULES_PER_FRAME: Final = 256
 
 # A snapshot frame ends at this size, even if it has room for more records. A full frame of very
 # large instances would exceed the frame limit of clients. One service could then break every watch
@@ -66,8 +67,11 @@ class _ServiceRuleSender:
         self._reads = reads
         self._service = service
         self.has_sent = False
-        self._rule: RoutingRule | None = None  # From the latest RULE frame. None means no rule.
-        # The settings that the client has. A resumed watch does not know them at first.
+
+        # The rule in the latest RULE frame, or None if the service had no rule.
+        self._rule: RoutingRule | None = None
+
+        # The call settings that the client has. A resumed watch does not know them at first.
         self._call_settings = msgspec.UNSET if is_resumed else NO_CALL_SETTINGS
 
     def send_if_changed(self, revision: int) -> None:
@@ -228,7 +232,9 @@ class NativeWatch:
             )
 
         self._unsent_rows: _UnsentRows | None = None  # The snapshot that is being sent, if any.
-        # The revision that the client is asked to confirm after that snapshot, or 0.
+
+        # The revision that the client is asked to confirm after the snapshot in `_unsent_rows`, or
+        # 0.
         self._unsent_confirmation = 0
 
         self.watcher: Watcher  # The registry's side of the watch. `NativeWatches.begin` sets it.
@@ -363,10 +369,14 @@ class NativeWatches:
         self._node = node
         self._open: dict[int, NativeWatch] = {}
         self._opened_ns = node.clock()
-        self._usage: Usage | None = None  # None if the client has no limits.
-        # The client's grants restricted its reads when the latest watch began.
+
+        # The counters that the watches count toward, or None if the client has no limits.
+        self._usage: Usage | None = None
+
+        # True if the client's grants restricted its reads when the latest watch began.
         self._was_limited = False
-        self._is_catching_up = False  # A call of `catch_up` is scheduled.
+
+        self._is_catching_up = False  # True while a call of `catch_up` is scheduled.
 
     def poll_confirmations(self) -> bool:
         """Ask the client to confirm all updates that were sent. Return True if it has done so."""

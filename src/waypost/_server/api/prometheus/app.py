@@ -34,7 +34,8 @@ from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import cooperatively, json_array
 from waypost.model import HEALTHS, HealthFilter, Instance, Query, Record, validate_query
 
-# The name of the port to scrape. If an instance has none, its port for HTTP calls is used.
+# The name of the port that Prometheus should scrape. If an instance has no port with this name, the
+# port for HTTP calls is used.
 METRICS_PORT: Final = "metrics"
 
 _NOT_IN_LABELS = re.compile(r"[^a-zA-Z0-9_]")

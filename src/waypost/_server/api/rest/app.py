@@ -37,11 +37,14 @@ from waypost.model import PLAIN_QUERY, Revision
 
 _SERVICES_PREFIX: Final = SERVICES_PATH + "/"
 _RESOLVE: Final = _SERVICES_PREFIX + "{service}"
-_SERVICE: Final = "[^/]++(?:/[^/]++)?"  # A service name, which may have a `namespace/` prefix.
-_NO_QUERY: Final = Parameters(b"", ())
-_NO_BODY: Final = (b"", b"{}", b"null")  # What HTTP libraries send in place of no body.
 
-# Built on first use, so a node starts faster.
+# The route pattern for a service name, which may have a `namespace/` prefix.
+_SERVICE: Final = "[^/]++(?:/[^/]++)?"
+
+_NO_QUERY: Final = Parameters(b"", ())
+_NO_BODY: Final = (b"", b"{}", b"null")  # The bodies that HTTP libraries send in place of none.
+
+# Returns the OpenAPI document. It is built on first use, to keep the start of a node fast.
 _OPENAPI: Final = cache(partial(document, OPERATIONS))
 
 _LINEARIZABLE: Final = b"consistency=linearizable"
@@ -52,7 +55,7 @@ class _EncodedService(msgspec.Struct, frozen=True, gc=False):
 
     revision: Revision
     name: str
-    instances: bytes  # A JSON array.
+    instances: bytes  # The JSON array of the instances.
     tag: str  # The ETag of the instances.
     headers: Headers
 

@@ -51,11 +51,12 @@ from waypost.model import (
 )
 from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
-# Each item needs a task until it has been applied, so this bounds the memory of a request.
+# The maximum number of items per batch. Each item needs a task until it has been applied, so the
+# limit bounds the memory of a request.
 BATCH_ITEMS_MAX: Final = 1000
 
-# How long a drain waits for watchers to acknowledge the change. Kubernetes gives a pod 30 s to
-# terminate by default, so this leaves most of that time for the shutdown itself.
+# The default time that a drain waits for watchers to acknowledge the change. Kubernetes gives a pod
+# 30 s to terminate by default, so this value leaves most of that time for the shutdown itself.
 DRAIN_S_DEFAULT: Final = 10.0
 
 

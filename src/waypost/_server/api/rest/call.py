@@ -38,7 +38,7 @@ class RestState:
 
     def __init__(self, features: Features, openapi: Callable[[], bytes]) -> None:
         self.features = features
-        self.openapi = openapi  # Returns the encoded document. The first call is slow.
+        self.openapi = openapi  # Returns the encoded OpenAPI document. The first call is slow.
         self.metrics = HttpMetrics()
         self.streams = EventStreams(features.registry.node.observers.roles)
         self.address_tests = BackgroundTests(features.reachability)
@@ -100,5 +100,5 @@ class Call(msgspec.Struct):
         return None if checks is None else self.features.checks.checks_from(self.sender, checks)
 
 
-# A handler also receives the decoded body if its operation declares one.
+# A REST request handler. It also receives the decoded body if its operation declares one.
 Handler = Callable[Concatenate[Call, ...], Awaitable[Response]]

@@ -37,8 +37,10 @@ from waypost.model._limits import (
 _HEADER_NAME: Final = r"^[A-Za-z0-9!#$%&'*+.^_`|~-]{1,128}$"
 _HEADER_VALUE: Final = rf"^[ -~]{{0,{HEADER_CHARS_MAX}}}$"
 _InARow = Meta(extra_json_schema={"minimum": 1, "maximum": IN_A_ROW_MAX})
-_HUGE_S: Final = 1e12  # Above every valid duration.
-_ROUND_UP_FROM_MS: Final = 1e6  # Between the minimum and the maximum of every duration field.
+_HUGE_S: Final = 1e12  # A number of seconds above every valid duration.
+
+# A duration above the minimum and below the maximum of every duration field.
+_ROUND_UP_FROM_MS: Final = 1e6
 
 
 def _seconds(description: str, least_ms: int, most_ms: int, *, allows_zero: bool = False) -> Meta:

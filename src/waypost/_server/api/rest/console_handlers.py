@@ -34,9 +34,13 @@ from waypost._server.runtime.chunking import json_array
 from waypost.errors import Invalid
 from waypost.model import Query, validate_namespace
 
-LISTED_MAX: Final = 200  # Keeps a response of keys, agents or audit entries small.
-AUDIT_OFFSET_MAX: Final = 10_000  # The node has to read the entries that it skips.
-_AUDIT_PERIOD_MS: Final = 86_400_000  # The console shows the last day.
+# The maximum number of keys, agents or audit entries per response, which keeps it small.
+LISTED_MAX: Final = 200
+
+# The number of audit entries that can be skipped. The node has to read the skipped ones.
+AUDIT_OFFSET_MAX: Final = 10_000
+
+_AUDIT_PERIOD_MS: Final = 86_400_000  # The console shows the audit entries of the last day.
 _TYPES: Final = {"html": "text/html", "css": "text/css", "js": "text/javascript"}
 _HEADERS: Final = {
     "content-security-policy": "default-src 'none'; connect-src 'self'; img-src data:; "

@@ -23,7 +23,10 @@ from waypost.model._limits import (
     WHY_CHARS_MAX,
 )
 
-DRAIN_S_MAX: Final = 300.0  # The request stays open during the drain, so it needs a bound.
+# The longest drain deadline that a client may request. The request stays open during the drain, so
+# the deadline needs an upper bound.
+DRAIN_S_MAX: Final = 300.0
+
 SERVICE_SCHEMA: Final[Mapping[str, Any]] = {"type": "string", "pattern": SERVICE_PATTERN}
 ID_SCHEMA: Final[Mapping[str, Any]] = {
     "type": "string",

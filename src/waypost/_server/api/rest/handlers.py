@@ -67,7 +67,9 @@ _JSON: Final = [(b"content-type", b"application/json")]
 _encode = msgspec.json.Encoder().encode
 HEALTH_FILTERS: Final[tuple[HealthFilter, ...]] = ("resolvable", "any", *HEALTHS)
 CONSISTENCIES: Final[tuple[Consistency, ...]] = ("default", "linearizable")
-_STARTED_AT_ONCE: Final = 100  # Proposing this many batch items and checks takes about 5 ms.
+
+# The number of batch items and their checks to propose in one step, which takes about 5 ms.
+_STARTED_AT_ONCE: Final = 100
 
 
 # Writes

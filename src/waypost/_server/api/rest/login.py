@@ -32,7 +32,8 @@ from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, UNKNOWN_TOKEN, Principal
 from waypost.errors import Rejected, Unauthenticated, WaypostError, repr_without
 
-_LOGIN_CHARS_MAX: Final = 4_096  # A pasted connection string with 50 addresses is shorter.
+# The maximum length of a pasted text. A connection string with 50 addresses is shorter.
+_LOGIN_CHARS_MAX: Final = 4_096
 
 # An origin without TLS, such as `http://[::1]:8500`. The group is the host.
 _PLAIN_ORIGIN: Final = re.compile(r"http://\[?(.*?)\]?(?::[0-9]+)?")
@@ -41,7 +42,7 @@ _PLAIN_ORIGIN: Final = re.compile(r"http://\[?(.*?)\]?(?::[0-9]+)?")
 _ASSIGNMENT: Final = re.compile(r"\bWAYPOST\s*=", re.IGNORECASE)
 
 _WHAT_TO_PASTE: Final = "Paste the line that 'waypost allow' printed, or only its token."
-_NO_TOKEN_HASH: Final = b"?"  # Matches no identity.
+_NO_TOKEN_HASH: Final = b"?"  # A token hash that matches no identity.
 
 
 class LoginBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

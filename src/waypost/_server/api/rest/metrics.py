@@ -14,7 +14,9 @@ from typing import Final
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively
 
-_SAMPLES_AT_ONCE: Final = 200  # Rendering this many takes less than a millisecond.
+# The number of samples that are rendered in one step, which takes less than a millisecond.
+_SAMPLES_AT_ONCE: Final = 200
+
 _NOT_FINITE: Final = {"inf": "+Inf", "-inf": "-Inf", "nan": "NaN"}
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"

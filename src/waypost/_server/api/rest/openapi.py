@@ -68,10 +68,16 @@ class Operation(Route[Handler], frozen=True, kw_only=True):
     summary: str
     access: Access
     description: str = ""  # Details that the summary and the fields do not cover, in Markdown.
-    # For each status code, the struct type of a JSON body, a content type, or None for no body.
+
+    # The response type for each status code. Each value is either the struct type of a JSON body or
+    # a content type string. None means that the response has no body.
     responses: Mapping[int, Any]
+
     body: type[msgspec.Struct] | None = None
-    is_body_optional: bool = False  # A missing body is treated as one with default values.
+
+    # True if a missing body is treated as a body with default values.
+    is_body_optional: bool = False
+
     parameters: tuple[Parameter, ...] = ()
 
     @property

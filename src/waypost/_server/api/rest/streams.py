@@ -60,8 +60,10 @@ class EventStreams:
         self.roles = roles  # Caches the roles of the watched services.
         self.open = 0
         self.closing = asyncio.Event()  # Set when the server stops.
-        # The list that `encoded` has last encoded, with the result in `_latest_events`.
+
+        # The list of changes that `encoded` has last encoded. The result is in `_latest_events`.
         self._latest_changes: list[Change] = []
+
         self._latest_events = b""
 
     def encoded(self, revision: Revision, changes: list[Change], roles: _Roles) -> bytes:
@@ -110,9 +112,11 @@ class EventStream:
         self._first = first
         self._services = services
         self._sent = client_revision  # The client has all events up to this revision.
-        self._resumed_at = node_revision
+        self._resumed_at = node_revision  # The node's revision when the stream began.
         self._chunk = bytearray()  # The output that waits for `_flush`.
-        self._idle_at = 0.0  # In event loop time. Each write postpones it.
+
+        # The event loop time from which the stream is idle. Each write postpones it.
+        self._idle_at = 0.0
 
     async def send(self, request: Request) -> None:
         """Send events until the client disconnects or the server stops."""

@@ -23,7 +23,7 @@ from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
 from waypost.model import Revision
 
-SESSION_S: Final = 12 * 3600  # Covers a working day.
+SESSION_S: Final = 12 * 3600  # The lifetime of a session, which covers a working day.
 _FORM: Final = re.compile(
     r"(?P<payload>(?P<name>[\w.-]{1,64})\.(?P<ends_ms>[0-9]{1,15})\.(?P<nonce>[0-9]{1,19}))"
     r"\.(?P<signature>[0-9a-f]{64})",

@@ -73,8 +73,10 @@ from waypost.errors import Denied, Invalid, Rejected, Unavailable, shortened
 
 SHA256_BYTES: Final = 32
 
-# One hour suffices to set up a machine, and limits the risk of a leaked invite.
+# The lifetime of an invite. One hour is long enough to set up a machine, and short enough to limit
+# the risk of a leaked invite.
 INVITE_MS: Final = 3_600_000
+
 _ONE_MINUTE_MS: Final = 60_000
 
 # How long a listing waits for the quorum before it shows what this node knows.

@@ -77,11 +77,15 @@ RECONNECT_S: Final = 10
 
 class _GrantChange(NamedTuple):
     before: Grants
-    after: Grants | None  # None if the change removes the identity.
+
+    # The identity's grants after the change, or None if the change removes the identity.
+    after: Grants | None
 
 
 class Loss(msgspec.Struct, frozen=True):
-    grants: dict[str, _GrantChange] = {}  # For each identity that loses any grant, by name.
+    # The change of each identity that loses any grant, by name.
+    grants: dict[str, _GrantChange] = {}
+
     tokens: dict[bytes, str] = {}  # The identity of each token that ends, by the hash of the token.
     fingerprint: str = ""  # The previous fingerprint if the change ends its validity, or else "".
     ends_secret: bool = False  # Whether the change replaces the cluster secret.
@@ -321,7 +325,9 @@ def _allows(catalog: FilteredCatalog, need: Need) -> bool:
 class Findings(msgspec.Struct, frozen=True):
     """The effect of a loss on the clients of one node."""
 
-    lines: list[str]  # One for each connected client and disconnected provider that is affected.
+    # A description of each connected client and disconnected provider that is affected.
+    lines: list[str]
+
     wait_s: float  # The time until the clients from before the node's restart have reconnected.
     # A description of each affected client that has recently left this node, by client id. Such a
     # client may have stopped. It counts only if some node lists its id in `connected`.

@@ -44,13 +44,17 @@ from waypost.model import Instance, InstanceId, InstanceKey, Record, Revision, S
 RELAY_NS: Final = 5_000_000_000
 # How long a lost instance counts as running. It is long enough for an alert to fire.
 LOST_NS: Final = 600_000_000_000
-_TENANT_CALLERS_MAX: Final = 50_000  # In all of a tenant's reports, which take at most about 25 MB.
-# The lost instances that are kept per service. No quota counts them any more.
+
+# The callers in all reports of one tenant, which then take at most about 25 MB.
+_TENANT_CALLERS_MAX: Final = 50_000
+
+# The number of lost instances that are retained for a service. No quota counts them any more.
 _LOST_MAX: Final = 100
 
 # How long a difference lasts before it is a problem, which covers a failover and an apply.
 GRACE_NS: Final = 60_000_000_000
-# {0} is a service with a note, such as "orders expires in 1.5 days".
+
+# In this message, {0} is a service with a note, such as "orders expires in 1.5 days".
 _OVERDUE: Final = (
     "A certificate for mutual TLS of {0}. The log of 'waypost run' says why the instance cannot "
     "renew it."

@@ -35,13 +35,20 @@ from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
 from waypost._server.features.access.signature_checks import InTurn, at_once
 from waypost.errors import TokenExpired, Unauthenticated, Unavailable
 
-FETCH_S: Final = 3.0  # For each step of a request to the issuer. Clients do not wait much longer.
-DOCUMENT_BYTES_MAX: Final = 256 << 10  # Enough for hundreds of keys.
-_REDIRECTS_MAX: Final = 3  # An issuer that has moved a path needs one.
+# The timeout for each step of a request to the issuer. Clients do not wait much longer.
+FETCH_S: Final = 3.0
+
+# The maximum size of an issuer's response, which is enough for hundreds of keys.
+DOCUMENT_BYTES_MAX: Final = 256 << 10
+
+# The number of redirects that a request follows. An issuer that has moved a path needs one.
+_REDIRECTS_MAX: Final = 3
 
 _RSA: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
-# All are asymmetric, because an issuer's keys are public.
+
+# The accepted algorithms. All are asymmetric, because an issuer's keys are public.
 ALGORITHMS: Final = (*_RSA, "ES256", "ES384", "ES512", "EdDSA")
+
 # Keys are fetched again at this age. A withdrawn key then stops working, and an outage of the
 # issuer is reported before JWTs expire.
 REFRESH_NS: Final = 30 * 10**9
@@ -51,9 +58,15 @@ RETRY_NS: Final = 5 * 10**9
 STALE_NS: Final = 6 * 3600 * 10**9
 # How long a JWT with an unknown key waits for newer keys. Such a JWT may also be forged.
 _WAIT_S: Final = 1.0
-STUCK_S: Final = 20  # A fetch then counts as failed. File reads and name lookups have no timeout.
-_KEYS_MAX: Final = 8  # The keys that are tried for one JWT, which bounds the work for a forged one.
-# The largest RSA keys, which bound the time for a check. Issuers use 4,096 bits and 65,537.
+
+# The time after which a fetch counts as failed. File reads and name lookups have no timeout.
+STUCK_S: Final = 20
+
+# The maximum number of keys that are tried for one JWT, which bounds the work for a forged one.
+_KEYS_MAX: Final = 8
+
+# The limits on the size and the exponent of an RSA key, which bound the time for a check. Issuers
+# use 4,096 bits and the exponent 65,537.
 _RSA_BITS_MAX: Final = 8_192
 _RSA_EXPONENT_MAX: Final = 2**32
 
@@ -61,7 +74,9 @@ _RSA_EXPONENT_MAX: Final = 2**32
 _PUBLIC_FIELDS: Final = ("kty", "kid", "use", "alg", "crv", "x", "y", "n", "e")
 # The uses of a key that signs JWTs. The "x509-svid" keys of a SPIFFE bundle sign certificates.
 _KEY_USES: Final = (None, "sig", "jwt-svid")
-_FAILURE_CHARS_MAX: Final = 300  # The reason for a failed fetch can quote the issuer's response.
+
+# The maximum length of the reason for a failed fetch, which can quote the issuer's response.
+_FAILURE_CHARS_MAX: Final = 300
 
 
 def read_key_set(rule: TrustRule) -> list[Any]:

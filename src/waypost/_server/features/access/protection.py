@@ -64,13 +64,22 @@ from waypost.model import ServiceName
 _STALE_NS: Final = 6 * RELAY_NS
 # How long to wait for a missing report, because the instance or this node may be new.
 _REPORT_WAIT_NS: Final = 2 * RELAY_NS
-_POLL_S: Final = 0.5  # Between two searches for such a report, each of which reads all instances.
+
+# The pause between two searches for a missing report, each of which reads all instances.
+_POLL_S: Final = 0.5
+
 # The cache of stamps is cleared at this many services, to bound its memory.
 _CACHED_MAX: Final = 4_096
-# A proxy can add its own service up to this many enforced ones, which leaves room for operators.
+
+# The number of enforced services up to which a proxy can add its own. This leaves room for
+# operators.
 _SELF_ENFORCED_MAX: Final = ENFORCED_MAX // 2
-_LISTED_MAX: Final = 500  # For the verified callers and for the others separately.
-_IDS_MAX: Final = 100  # The instances in each list of a state, which keeps the response small.
+
+# The maximum number of listed callers, for the verified ones and for the others separately.
+_LISTED_MAX: Final = 500
+
+# The number of instances in each list of a state, which keeps the response small.
+_IDS_MAX: Final = 100
 
 
 class _CachedStamps(NamedTuple):
@@ -84,9 +93,9 @@ class _CachedStamps(NamedTuple):
 class _Tally(NamedTuple):
     """A comparison of the reports of a service's instances with its current admission."""
 
-    unconfirmed: list[str]  # They have not confirmed whether mutual TLS is enforced.
-    outdated: list[str]  # They enforce mutual TLS, but with an older admission.
-    reports: list[InboundReport]  # Of the registered instances.
+    unconfirmed: list[str]  # The instances that have not confirmed whether mutual TLS is enforced.
+    outdated: list[str]  # The instances that enforce mutual TLS, but with an older admission.
+    reports: list[InboundReport]  # The reports of the registered instances.
     total: int  # The number of registered instances.
 
 

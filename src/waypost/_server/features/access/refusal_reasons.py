@@ -16,10 +16,12 @@ from waypost.errors import Unauthenticated, shortened
 
 log = logging.getLogger("waypost.server")
 
-# The different reasons that are logged for a rule, or for all unverified JWTs. That is enough for a
-# person who tries out a rule.
+# The number of different reasons that are logged for a rule, or for all unverified JWTs. It is
+# enough for a person who tries out a rule.
 LINES_PER_MINUTE: Final = 10
-_QUOTED_CHARS_MAX: Final = 200  # For a claim. The subjects of GitHub and Nomad fit.
+
+# The maximum length of a quoted claim, which fits the subjects of GitHub and Nomad.
+_QUOTED_CHARS_MAX: Final = 200
 
 
 class InvalidClaim(Unauthenticated):

@@ -28,7 +28,10 @@ from waypost._server.tenants import SharedLimit
 LOCKED_OUT_S: Final = 300
 # How long a workload may present an expired token. Many log in again only when it is refused.
 RENEWAL_S: Final = 10
-IDENTITIES_MAX: Final = 1_000  # This many refused identities take about 2 ms to review.
+
+# The number of refused identities to track, which take about 2 ms to review.
+IDENTITIES_MAX: Final = 1_000
+
 # How long a peer's problem lasts unless it is repeated, which allows for a busy peer.
 _RELAYED_S: Final = 5
 
@@ -39,7 +42,10 @@ class _Refusal(NamedTuple):
     """The refusals of one identity."""
 
     last_s: float
-    grace_ends_s: float  # Until then, a refusal is ignored if there is a valid token.
+
+    # The end of the grace period, in which a refusal is ignored if there is a valid token.
+    grace_ends_s: float
+
     # The end of the identity's tokens at the last refusal. A later end means a new token.
     valid_until_ms: float
 
@@ -49,7 +55,10 @@ class RefusedLogins:
         self._registry = registry
         self._node = registry.node
         self._refusals: dict[str, _Refusal] = {}
-        self._shares = SharedLimit(IDENTITIES_MAX)  # Divides `_refusals` among the tenants.
+
+        # Limits the size of `_refusals`, and divides that limit among the tenants.
+        self._shares = SharedLimit(IDENTITIES_MAX)
+
         # The problems that this node found in its latest review, by subject.
         self._own_problems: dict[str, NodeProblem] = {}
         # The latest problem of any peer for each subject, and the time of its arrival.

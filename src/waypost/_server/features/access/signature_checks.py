@@ -20,10 +20,13 @@ from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.tenants import FairQueue, SharedLimit, describe
 from waypost.errors import Overloaded
 
-CPU_PERCENT: Final = 25  # Of the node's time. It suffices for about 1,000 checks per second.
-# The logins that may wait for a check or for keys. One address may have a quarter of them, which
-# take about a second to check.
+# The share of the node's time that checks may take. It suffices for about 1,000 per second.
+CPU_PERCENT: Final = 25
+
+# The maximum number of logins that wait for a check or for keys. One address may have a quarter of
+# them, which take about a second to check.
 LOGINS_MAX: Final = 4_096
+
 # How far the checks may run ahead of their share, so that ordinary logins need no timer.
 _BURST_S: Final = 0.1
 # The extra time that the queue waits after it has used its share, so several checks can follow.
@@ -37,6 +40,7 @@ class InTurn(Protocol):
 
 
 async def at_once[T](check: Callable[[], T]) -> T:
+    """Run a check without waiting for a turn."""
     return check()
 
 

@@ -76,7 +76,7 @@ class _Choice(NamedTuple):
 
     rule: TrustRule
     match: Match
-    precedents: tuple[str, ...]  # Those that the login adds to the rule.
+    precedents: tuple[str, ...]  # The precedents that the login adds to the rule.
 
 
 def choose(
@@ -206,6 +206,7 @@ class TrustedIssuers:
         self._log = RefusalLog(node.clock)
 
     def attach(self) -> None:
+        """Keep the keys loaded in the background, and report the issuers that fail."""
         self._node.on_second.append(self._tick)
         self._node.problems.add(self._problems, is_private=True)
 

@@ -44,8 +44,13 @@ from waypost._server.tenants import account_at
 from waypost._server.transport.allowed_addresses import network_of
 from waypost.errors import Denied, Rejected, Unauthenticated, Unavailable
 
-_PERIODS: Final = 3  # In a lifetime. A token therefore lasts at least two thirds of it.
-RECORDED_BYTES_MAX: Final = 1_024  # For the claims of a token. A GitHub workflow needs about 200.
+# The number of periods in a token's lifetime. A token therefore lasts at least two thirds of its
+# lifetime.
+_PERIODS: Final = 3
+
+# The maximum size of the claims that a token records. A GitHub workflow needs about 200.
+RECORDED_BYTES_MAX: Final = 1_024
+
 # An identity with this many shared tokens gets no more of them with claims. Further logins all
 # share one token without claims, so any number of subjects can map to an identity.
 SHARED_TOKENS_MAX: Final = 32
@@ -54,10 +59,11 @@ SHARED_TOKENS_MAX: Final = 32
 class _Login(NamedTuple):
     """A login whose JWT a trust rule has accepted."""
 
-    rule: TrustRule  # The rule `as_issued`, which omits the fields that logins change.
+    rule: TrustRule  # The trust rule without its precedents, which logins change.
+
     # The precedents to store with the rule, which say that older rules lack the JWT's key.
     precedents: tuple[str, ...]
-    name: str  # The rule has extracted it from the claims. The identity is `name@rule`.
+    name: str  # The name that the rule has extracted from the claims. The identity is `name@rule`.
     subject: str
     client: ClientInfo
 

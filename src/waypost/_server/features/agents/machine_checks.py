@@ -32,8 +32,10 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.tenants import in_turns
 from waypost.model._limits import ITEMS_MAX
 
-# The size of the checks that one agent runs, which fits about 15,000 and is sent in one frame.
+# The maximum size of the checks that one agent runs. It fits about 15,000 checks, which are sent in
+# one frame.
 PROBED_BYTES_MAX: Final = 4 << 20
+
 # The action that an error names if a token may not act as a machine's agent.
 RUN_AGENT: Final = "run the agent of"
 

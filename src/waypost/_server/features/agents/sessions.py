@@ -62,7 +62,8 @@ _REVOKING: Final = (
     SetAccess,
 )
 
-_VERSION_BYTES: Final = 8  # Two random versions of a listing then practically never collide.
+# The size of a listing's random version. At this size, two versions practically never collide.
+_VERSION_BYTES: Final = 8
 
 
 class _ChangeSummary:

@@ -18,8 +18,9 @@ from waypost._server.runtime.chunking import (
 )
 from waypost._server.runtime.problems import listed
 
-# How long a dead agent is an error. Afterwards, its machine was probably retired. The registry
-# cannot tell the two apart, so the time only lets an alert reach an operator.
+# How long a dead agent is reported as an error. Afterwards, its machine was probably retired. The
+# registry cannot tell a failed machine from a retired one, so the time only lets an alert reach an
+# operator.
 SILENT_MS: Final = 15 * 60_000
 
 

@@ -143,7 +143,10 @@ class Members:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self.all: tuple[NodeName, ...] = (node.name,)  # Includes the unreachable members.
+
+        # All members, including the unreachable ones.
+        self.all: tuple[NodeName, ...] = (node.name,)
+
         # The members that are known to be running. They share the checks.
         self.living: tuple[NodeName, ...] = (node.name,)
 

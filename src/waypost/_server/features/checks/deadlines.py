@@ -27,15 +27,17 @@ from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 from waypost.model import InstanceKey, is_resolvable
 
-# A timer that is this late shows a stall of this process. Normal jitter is far lower.
+# How late a timer must fire to indicate a stall of this process. Normal jitter is far lower.
 STALL_S: Final = 0.25
-# In this time, an agent leaves a dead node and delivers the renewals that it was holding. An agent
-# that takes longer loses its session anyway.
+
+# The time in which an agent leaves a dead node and delivers the renewals that it was holding. An
+# agent that takes longer loses its session anyway.
 AGENT_FAILOVER_S: Final = 6.0
+
 _POLL_S: Final = RETRY_S / 20  # The shortest pause before an overdue check is examined again.
 
-# The limit for a wait that begins again. Without it, a registry that restarts daily would never
-# finish a wait of several days.
+# The limit for a wait that begins again after a restart. Without it, a registry that restarts daily
+# would never finish a wait of several days.
 _RESTARTED_WAIT_MS_MAX: Final = 3_600_000
 
 

@@ -97,7 +97,11 @@ class ProbeScheduler:
         self._loop = asyncio.get_running_loop()
 
         self.results = Results(node, is_held, prober.is_shared, self.probe_in)
-        self._has_warned = False  # After one warning, skipped probes are logged at debug level.
+
+        # True once a warning about a skipped probe has been logged. Later skipped probes are logged
+        # at debug level.
+        self._has_warned = False
+
         self.probed = 0  # The number of probes that have finished.
 
     def clear_queues(self) -> None:

@@ -37,9 +37,11 @@ log = logging.getLogger("waypost.health_checks")
 
 # The RPC that probes a check's target once. The request body is the check's key and definition.
 PROBE: Final = "probe"
-# The probes that a node runs at once for other members. That is a quarter of the limit for all peer
-# calls, so hanging targets cannot block lease renewals.
+
+# The maximum number of probes that a node runs concurrently for other members. It is a quarter of
+# the limit for all peer calls, so hanging targets cannot block lease renewals.
 SERVED_MAX: Final = 256
+
 # How long to wait for a member beyond the probe's timeout, which excludes name lookups.
 ROUND_TRIP_S: Final = 3.0
 

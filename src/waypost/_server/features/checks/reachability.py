@@ -37,17 +37,24 @@ from waypost.model import NO_PORT, Instance, InstanceKey
 
 log = logging.getLogger("waypost.health_checks")
 
-DIAL_TIMEOUT_S: Final = 1.0  # A reachable host on the same network responds much faster.
-# Keeps the node from running out of file descriptors when many providers restart together. A single
-# tenant gets half.
+# The timeout for a test connection. A reachable host on the same network responds much faster.
+DIAL_TIMEOUT_S: Final = 1.0
+
+# The maximum number of concurrent test connections. The limit prevents the node from running out of
+# file descriptors when many providers restart together. A single tenant gets half.
 _DIALS_AT_ONCE_MAX: Final = 128
-TESTS_PER_S_MAX: Final = 100  # This many requested tests take a few percent of a core.
+
+# The maximum number of requested tests per second, which take a few percent of a core.
+TESTS_PER_S_MAX: Final = 100
+
 # The time between the starts of background tests, which then take less than 1% of a core.
 BACKGROUND_INTERVAL_S: Final = 0.1
-# This many background tests take 100 s, and further addresses are skipped. Providers that start
-# together usually share their configuration, so a sample reveals a mistake.
+
+# The maximum number of queued background tests, which take 100 s. Further addresses are skipped.
+# Providers that start together usually share their configuration, so a sample reveals a mistake.
 QUEUED_MAX: Final = 1_000
-# For unfinished tests and unreported failures. Some providers never return.
+
+# The maximum number of unfinished tests and unreported failures. Some providers never return.
 _RETAINED_MAX: Final = 2 * QUEUED_MAX
 
 

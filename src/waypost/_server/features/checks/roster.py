@@ -14,7 +14,8 @@ from waypost._server.catalog.tables.checks import CheckTable, States
 from waypost._server.features.checks.assignment import seed_of
 from waypost.model import InstanceKey, ServiceName
 
-_Subject = InstanceKey | NodeName  # An instance or a node that has checks.
+# The subject of checks: the (service, instance id) of an instance, or the name of a node.
+_Subject = InstanceKey | NodeName
 
 
 # Each probe writes its fields, which is slower in a Struct. A repr could show credentials.
@@ -33,8 +34,10 @@ class RosterEntry:
 
     # The running probes. A confirmation probe starts if the first one is slow.
     probes: set[asyncio.Task[None]] = field(default_factory=set[asyncio.Task[None]])
-    # Starts that confirmation probe.
+
+    # The timer that starts the confirmation probe.
     confirmation_timer: asyncio.TimerHandle | None = None
+
     began_s: float = 0.0  # When the first running probe started.
     probing_member: NodeName = ""  # The member that runs the next probe (see `prober`).
     # The identity that owned the check when its latest probe was due, if any did.
@@ -45,8 +48,10 @@ class RosterEntry:
 
     # Results
     is_slow: bool = False  # Whether the latest probe timed out.
-    # The consecutive results that differ from the status. Worse results count negatively.
+
+    # The number of consecutive results that differ from the status. Worse results count negatively.
     streak: int = 0
+
     # The time until which failures of a new target are ignored, or 0 once that is over.
     grace_ends_s: float = 0.0
     is_proposing: bool = False  # Whether a write for this check is waiting to be committed.
@@ -61,7 +66,7 @@ class RosterEntry:
     due_s: float = 0.0  # When the check is next examined for expiry.
 
     # Deregistration of an instance that stays critical (see ``deadlines``)
-    reap_from_s: float = 0.0  # Before this time, `deregister_after_ms` has no effect.
+    reap_from_s: float = 0.0  # The time before which `deregister_after_ms` has no effect.
     reap_timer: asyncio.TimerHandle | None = None
 
     def cancel_probes(self) -> None:
@@ -74,7 +79,8 @@ class RosterChanges(msgspec.Struct, frozen=True):
 
     removed: list[RosterEntry]
     redefined: list[RosterEntry]  # The checks that are new or have a new definition.
-    # Those whose status or output has changed, but not their definition.
+
+    # The checks whose status or output has changed, but whose definition has not.
     updated: list[RosterEntry]
 
 
@@ -82,7 +88,8 @@ class Roster:
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
         self._table: CheckTable | None = None
-        # The inner key is the check id.
+
+        # The entries of each instance or node, by check id.
         self._by_subject: dict[_Subject, dict[str, RosterEntry]] = {}
 
     def scan(self, checks: CheckTable) -> RosterChanges:

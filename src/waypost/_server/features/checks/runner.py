@@ -39,11 +39,17 @@ SCAN_S_MIN: Final = 0.002  # The delay before a scan for changed checks, which b
 # The pause between scans, as a multiple of the time that the last scan took. Scanning then uses at
 # most about 5% of the CPU time.
 SCAN_SHARE: Final = 20
-# The limit on concurrent probes. Each needs a socket, so few open files reduce it.
+
+# The maximum number of concurrent probes. Each needs a socket, so a low open-file limit reduces it.
 SLOTS: Final = 2_048
-SLOW_SLOTS: Final = 512  # The limit for the checks that time out, which are less urgent.
-# Prevents a burst of connections when many checks are newly assigned together.
+
+# The maximum number of concurrent probes of the checks that time out, which are less urgent.
+SLOW_SLOTS: Final = 512
+
+# The maximum number of newly assigned checks to start per second. The limit prevents a burst of
+# connections when many checks are assigned together.
 STARTS_PER_S: Final = 1_000
+
 # The RPC that forwards a TTL renewal to the node that runs the check. Its body is the check key.
 RENEW_TTL: Final = "renew a TTL check"
 

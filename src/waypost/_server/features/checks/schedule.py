@@ -34,17 +34,24 @@ CONFIRMATION_S_MAX: Final = 1.0
 # is still starting.
 SOON_S: Final = 0.25
 
-# The bounds of a random factor on the time between probes, which keeps many checks from running at
-# the same time. The upper one is below 1, so that a probe still starts within the interval if its
-# timer fires slightly late.
+# The lower bound of the random factor that is applied to the time between probes. This jitter
+# prevents many checks from running at the same time.
 EARLIEST: Final = 0.94
+
+# The upper bound of the random factor that is applied to the time between probes. The bound is
+# below 1, so that a probe still starts within the interval if its timer fires slightly late.
 LATEST: Final = 0.99
 
 # How many times per interval a service's only instance is probed after it has failed. These
 # *rechecks* notice the service's recovery sooner than the regular probes would.
 _RECHECKS_PER_INTERVAL: Final = 5
-_RECHECK_S_MIN: Final = 2.0  # Bounds the load of rechecks. It is HAProxy's default interval.
-RECHECKS_LAST_MS: Final = 300_000  # After a longer outage, one more interval matters little.
+
+# The minimum time between rechecks, which bounds their load. It is HAProxy's default interval.
+_RECHECK_S_MIN: Final = 2.0
+
+# How long rechecks continue. After a longer outage, one more interval matters little.
+RECHECKS_LAST_MS: Final = 300_000
+
 # The part of an output that quotes the target, and may differ in every response.
 _QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
 

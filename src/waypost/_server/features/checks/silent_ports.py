@@ -31,7 +31,8 @@ from waypost._server.tenants import FairQueue, in_turns
 from waypost.errors import WaypostError
 from waypost.model import NO_PORT, Instance, InstanceKey, Silence, is_resolvable
 
-# The rate of tests. With their timeout of a second, they fit one tenant's share of connections.
+# The rate of port tests. With their timeout of a second, they fit one tenant's share of
+# connections.
 PORTS_PER_S: Final = 50
 
 _ROUND_S: Final = 1.0  # The time between two rounds of tests, and the timeout of a test.
@@ -45,7 +46,10 @@ class SilentPorts:
         self._reachability = reachability
         # The sessions in their grace period, which ends soon. They are tested first.
         self._in_grace = FairQueue[TrackedSession]()
-        self._others = FairQueue[TrackedSession]()  # The other silent sessions.
+
+        # The silent sessions that are not in their grace period.
+        self._others = FairQueue[TrackedSession]()
+
         self._task: asyncio.Task[None] | None = None
 
     def attach(self) -> None:
@@ -109,7 +113,7 @@ class _Port:
     """The tests of an instance during one silence."""
 
     key: InstanceKey
-    silence: Silence  # As the catalog has it. The tests begin again if it changes.
+    silence: Silence  # The silence as the catalog has it. The tests begin again if it changes.
     owner: str  # The identity that owns the instance, whose share of the connections a test uses.
     # The host that registered the check, which determines the addresses that may be tested.
     origin: str

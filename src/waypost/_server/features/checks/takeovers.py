@@ -54,8 +54,9 @@ from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 log = logging.getLogger("waypost.health_checks")
 
-# A starting program may need this long between opening its port and registering.
+# The time that a starting program may need between opening its port and registering.
 START_MS: Final = 10_000
+
 # How often the holds are reviewed, and failed writes are repeated. A new claim does not wait.
 ROUND_NS: Final = 500_000_000
 # The output of a check whose last result came from a taker. It counts as a refusal.

@@ -26,10 +26,13 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.wakeups import wakeups
 from waypost.model import Instance, InstanceId, InstanceKey, ServiceName, is_pickable
 
-ROUND_S: Final = 5.0  # Between two rounds of address tests, so that a repair shows soon.
-# This leaves most of the node's test connections for the port tests that detect crashed instances.
+ROUND_S: Final = 5.0  # The time between two rounds of address tests, so that a repair shows soon.
+
+# The number of tests in a round. It leaves most of the node's test connections for the port tests
+# that detect crashed instances.
 _TESTS_PER_ROUND: Final = 25
-# This many "not found" responses show a fault. A few are normal in a quiet service.
+
+# The number of "not found" responses that shows a fault. A few are normal in a quiet service.
 _NOT_FOUND_MIN: Final = 20
 
 _CHECK_ADDRESS: Final = (
@@ -53,7 +56,10 @@ class CallFaults:
         self._node = node
         self._reachability = reachability
         self._traffic = traffic
-        self._by_node: dict[str, _Unreached] = {}  # The latest results, including this node's.
+
+        # The latest results of each node, including this one.
+        self._by_node: dict[str, _Unreached] = {}
+
         # The instances that any node has recently failed to connect to.
         self._unreached: dict[ServiceName, set[InstanceId]] = {}
         self._channel: Channel

@@ -43,7 +43,9 @@ class Reader(msgspec.Struct, frozen=True):
     """The client for which a node selects its problems."""
 
     grants: Grants
-    namespace: str  # The client's choice: "/" for the names without a namespace, or "" for all.
+
+    # The namespace that the client has chosen: "/" for the names without one, or "" for all.
+    namespace: str
 
     def problems_on(self, node: Node) -> list[NodeProblem]:
         """Return those of a node's problems that the reader may see.

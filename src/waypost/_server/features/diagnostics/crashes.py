@@ -29,14 +29,18 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
 from waypost.model import InstanceId, Record, Revision, ServiceName
 
-LOOP_CRASHES: Final = 3  # This many in a row make a loop. Two may still have one passing cause.
+# The number of crashes in a row that makes a loop. Two may still have one passing cause.
+LOOP_CRASHES: Final = 3
 
 # How long a crash is shown without a replacement. The service may no longer need the instance.
 LOST_MS: Final = 5 * 60_000
 # How long a crash counts toward a crash loop. That is longer than `LOST_MS`.
 _RETAINED_MS: Final = CRASH_GAP_MS
-_LOSSES_MAX: Final = NAMES_MAX  # Per service. A message cannot name more crashes.
-# The services whose crashes are kept. No quota bounds removed instances.
+
+# The number of crashes that are retained per service, which is as many as a message can name.
+_LOSSES_MAX: Final = NAMES_MAX
+
+# The number of services whose crashes are retained. No quota bounds removed instances.
 _SERVICES_MAX: Final = 1_000
 
 
@@ -190,7 +194,7 @@ class _Loss(NamedTuple):
     time_ms: int  # The Unix time of the crash. `at_ms` is its cluster time.
     instances_left: int  # The number of instances that the service had without this one.
     is_replaced: bool
-    repeats: int  # The crashes in a row of this version on this host.
+    repeats: int  # The number of crashes in a row of this version on this host.
     version: str
     first_crash_ms: int  # The time of the first of the crashes that `repeats` counts.
 

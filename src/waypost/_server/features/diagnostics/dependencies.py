@@ -84,6 +84,7 @@ class Dependencies:
     async def _describe_edges(
         self, counts: Counter[_Edge], shown_as: Callable[[str], str]
     ) -> list[Dependency]:
+        """Add the current traffic and the mutual TLS label to each edge's number of processes."""
         figures: dict[_Edge, TrafficFigures] = {}
         labels: dict[_Edge, MtlsVerdict] = {}
         async for service in cooperatively({service for _, service in counts}):

@@ -13,7 +13,9 @@ from waypost._consensus.storage.wal import SEGMENT_BYTES
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 
-LOW_SHARE: Final = 0.1  # A disk is low below this free share. The rest leaves time to add space.
+# The free share of a disk below which it is low. The rest leaves time to add space.
+LOW_SHARE: Final = 0.1
+
 # This much free space is never low, because it holds the log and snapshots of a large registry.
 ENOUGH_BYTES: Final = 2 << 30
 # The interval between measurements, after which an operator sees the effect of a cleanup.

@@ -16,7 +16,10 @@ from waypost.model import Instance, ServiceName
 
 # The states that indicate a fault. Starting and draining are part of a normal deployment.
 FAILING: Final = frozenset(("warning", "critical", "suspect"))
-OUTPUT_CHARS_MAX: Final = 300  # In a list. The instance's own checks have the full output.
+
+# The length of a check's output in a list. The instance's own checks have the full text.
+OUTPUT_CHARS_MAX: Final = 300
+
 _STATUS_TEXTS: Final = {
     CONNECT: "callers cannot connect",
     RESET: "connections break",

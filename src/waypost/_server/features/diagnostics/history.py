@@ -44,7 +44,8 @@ from waypost.model import ChangeKind, InstanceId, Record, ServiceName, is_draine
 
 NOW_MS: Final = 1 << 53  # A timestamp that means "now", independent of any clock.
 
-RELEASES_MAX: Final = 100  # For deployments, and for splits. More marks would hide a chart.
+# The maximum number of deployments, and of splits. More marks would hide a chart.
+RELEASES_MAX: Final = 100
 
 
 async def changes_of(

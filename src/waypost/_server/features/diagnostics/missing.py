@@ -31,8 +31,9 @@ from waypost._server.tenants import tenant_of
 from waypost.errors import Invalid
 from waypost.model import ServiceName, validate_service
 
-# The missing services that a tenant can add on each node. It may have invented them.
+# The number of missing services that a tenant can add on each node. It may have invented them.
 CALLED_PER_TENANT_MAX: Final = 10
+
 # How long a service must be watched or looked up. A consumer may start before its provider.
 WANTED_S: Final = 3.0
 # How long a peer's names last unless it repeats them, which allows for a busy peer.
@@ -43,6 +44,8 @@ _decode_relayed: Final = msgspec.msgpack.Decoder(tuple[str, list[_Call]]).decode
 
 
 class MissingServices:
+    """The services that are down without having an instance."""
+
     def __init__(self, node: Node, view: ReadView, traffic: Traffic) -> None:
         self._node = node
         self._view = view

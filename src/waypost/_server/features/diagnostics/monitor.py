@@ -30,14 +30,21 @@ from waypost.model import ServiceName
 # How long elections, evictions and slow syncs are counted. That is long enough for an alert to
 # reach an operator before the problem disappears.
 WINDOW_NS: Final = 15 * 60 * 1_000_000_000
-ELECTIONS_MAX: Final = 5  # Leader changes per window. This allows a rolling restart of five nodes.
-# The tolerated evictions per window in a small registry, where crashes are rare.
+
+# The tolerated number of leader changes per window. It allows a rolling restart of five nodes.
+ELECTIONS_MAX: Final = 5
+
+# The tolerated number of evictions per window in a small registry, where crashes are rare.
 EXPIRED_MIN: Final = 20
+
 # A larger registry tolerates the eviction of one in this many instances per window.
 EXPIRED_SHARE: Final = 10
 # A disk is slow above this median sync time, which is a third of the election timeout.
 SLOW_SYNC_S: Final = 0.05
-SYNCS_MIN: Final = 5  # Needed to rate a disk, so that a few outliers have no effect.
+
+# The number of syncs that is needed to rate a disk, so that a few outliers have no effect.
+SYNCS_MIN: Final = 5
+
 # The share of the open-file limit that may be in use. The rest leaves time to raise the limit.
 FILES_SHARE: Final = 0.7
 # Checking this many descriptors estimates the share in use to about one percent.

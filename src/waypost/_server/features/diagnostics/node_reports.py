@@ -23,10 +23,14 @@ from waypost._server.registry.peers import Channel
 from waypost.errors import WaypostError
 
 REPORT: Final = "node report"  # The peer call that returns a `NodeReport`.
-WAIT_S: Final = 0.3  # For a peer's report. This is well below the console's 1 s refresh interval.
+
+# The timeout for a peer's report. The value is well below the console's 1 s refresh interval.
+WAIT_S: Final = 0.3
+
 _PROBLEMS_WAIT_S: Final = 0.6  # A late report is a warning, so a busy peer gets more time.
 Topic = Literal["state", "details", "consensus", "dependencies", "calls"]
-# The age of the disk syncs that are rated. It matches the window of the `SlowDisk` problem.
+
+# The maximum age of the disk syncs that are rated. It matches the window of the `SlowDisk` problem.
 _SYNCS_WITHIN_S: Final = 900
 
 # A member is reported as "away" after this time without contact. It spans many heartbeat intervals,

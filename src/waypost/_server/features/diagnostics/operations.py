@@ -72,7 +72,8 @@ from waypost._server.runtime.chunking import (
 )
 from waypost.model import Query, namespace_of
 
-NAMESPACES_MAX: Final = 1_000  # In the overview. A longer list would be useless in a menu.
+# The number of namespaces in the overview. A longer list would be useless in a menu.
+NAMESPACES_MAX: Final = 1_000
 
 
 class ConsensusReport(msgspec.Struct, frozen=True):

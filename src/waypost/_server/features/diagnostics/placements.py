@@ -52,13 +52,16 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import Shows, listed
 from waypost.model import ServiceName, namespace_of
 
-# Takes an application, a machine and a program. Returns True if a replica has lost a mount.
+# A callback that takes an application, a machine and a program, and returns True if a replica has
+# lost a mount.
 HasLostPaths = Callable[[str, str, str], bool]
+
 # The placement of a program on a machine where it should not run.
 _NOWHERE: Final = Placement(version="", folder="", replicas=0, build="", deploy=0)
 # The table of declarations for each kind of program.
 _TABLES: Final[dict[str, EntryKind]] = {"service": "services", "worker": "workers", "job": "jobs"}
-# The state of a placement whose worst replica has each state, the worst first.
+
+# The state of a placement, by the state of its worst replica. The worst state comes first.
 _SUMMARIES: Final[dict[ReplicaState, PlacementState]] = {
     "critical": "unhealthy",
     "warning": "unhealthy",

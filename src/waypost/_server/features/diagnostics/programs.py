@@ -37,7 +37,8 @@ from waypost.model import Revision, ServiceName
 STEADY_MS: Final = 10_000
 # How long a replica must run after a crash loop to count as up. Most programs load faster.
 _RECOVERED_MS: Final = 60_000
-# How long it is a problem that a stopping worker had to be killed. It lets an alert fire.
+
+# How long the kill of a stopping worker is reported as a problem. The time lets an alert fire.
 _KILL_SHOWN_MS: Final = 10 * 60_000
 
 _LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
@@ -45,7 +46,9 @@ _LOST: Final = "lost contact with the registry, so it was probably killed or its
 # How long a worker may lack replicas, or a job be out of contact, before that is a problem. It
 # allows for a restart. Together with the lease, a dead machine is still reported within 30 s.
 GRACE_NS: Final = 15_000_000_000
-_LISTED_MAX: Final = 5  # The running processes that a list of all programs shows for each.
+
+# The number of running processes that a list of all programs shows for each.
+_LISTED_MAX: Final = 5
 
 
 class _Verdict(NamedTuple):
@@ -183,6 +186,7 @@ class _GraceTimers:
             self.started_ns.pop(name, None)
 
     def has_expired(self, name: ServiceName) -> bool:
+        """Return True if a program's fault has lasted for ``GRACE_NS``."""
         started_ns = self.started_ns.get(name)
         return started_ns is not None and self._node.clock() - started_ns >= GRACE_NS
 

@@ -27,9 +27,12 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost.errors import Invalid
 
-MATCHES_MAX: Final = 1_000  # Of each kind in a response.
+MATCHES_MAX: Final = 1_000  # The maximum number of matches of each kind in a response.
 _TEXT_CHARS_MAX: Final = 1_024
-_ROWS_PER_STEP: Final = 128  # A step then stays short even if every row has the largest size.
+
+# The number of rows that one step searches. It is small enough that a step stays short even if
+# every row has the largest possible size.
+_ROWS_PER_STEP: Final = 128
 
 
 class _Searched(msgspec.Struct, array_like=True, gc=False):
@@ -50,7 +53,8 @@ class _SearchedRecord(msgspec.Struct, array_like=True, gc=False):
 
 
 _decode_rows: Final = msgspec.msgpack.Decoder(list[_SearchedRecord]).decode
-# The start of a MessagePack array, which its length follows in two bytes.
+
+# The first byte of a MessagePack array whose length follows in two bytes.
 _ARRAY_16: Final = b"\xdc"
 
 

@@ -110,8 +110,9 @@ _UNTESTED: Final = _Match(revision=None, matches=False)
 class ServiceRow(msgspec.Struct, frozen=True, gc=False):
     """What the lists need to count and sort a service."""
 
-    # Lacks the traffic figures, which are computed only for the shown services.
+    # The state without the traffic figures, which are computed only for the shown services.
     health: ServiceHealth
+
     has_reports: bool
     has_bad_calls: bool
     rank: Any  # The sort key of the order by health.
@@ -181,6 +182,7 @@ class ServiceList:
         return list(dict.fromkeys(names))
 
     async def worst_first(self, names: list[str]) -> list[ServiceHealth]:
+        """Return the states of the named services, in the order by health."""
         return [row.health async for row in cooperatively(await self.rows(names))]
 
     async def rows(

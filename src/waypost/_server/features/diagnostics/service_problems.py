@@ -25,23 +25,35 @@ from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName, is_pickable
 
-_STEPS_PER_TICK: Final = 5_000  # They take about 10 ms.
-_STEPS_PER_BATCH: Final = 250  # Between two yields to the scheduler, which has a cost of its own.
-_STEPS_PER_SERVICE: Final = 10  # In addition to one step for each of its instances.
-# Without a pause between two scans, busy services would cost 3% of the CPU time.
+_STEPS_PER_TICK: Final = 5_000  # The budget of steps for one tick, which takes about 10 ms.
+
+# The steps between two yields to the scheduler, which has a cost of its own.
+_STEPS_PER_BATCH: Final = 250
+
+# The fixed cost of judging a service, in addition to one step for each of its instances.
+_STEPS_PER_SERVICE: Final = 10
+
+# The number of ticks between two scans. Without a pause, busy services would cost 3% of the CPU
+# time.
 _SCAN_PAUSE_TICKS: Final = 3
-# This many steps prolong the rest by one tick, which limits scans to about 1% of the CPU time.
+
+# The number of steps that prolong the rest by one tick, which limits scans to about 1% of the CPU
+# time.
 _STEPS_PER_REST_TICK: Final = 500
-_REST_TICKS_MAX: Final = 20  # Five seconds. A busy service's problem can be that much later.
+
+# The longest rest, which is five seconds. A busy service's problem can be reported that much later.
+_REST_TICKS_MAX: Final = 20
+
 _AT_ONCE_MAX: Final = 16  # With more instances, a judgment would delay the write that causes it.
 
 
 class _ProblemTemplate(NamedTuple):
     kind: str
     severity: Severity
-    message: str  # In this text, {0} is the service, and {1} its name in a command.
+    message: str  # The text, in which `{0}` is the service, and `{1}` its name in a command.
 
 
+# The problem for each reason why a service is unhealthy.
 _PROBLEMS: Final[dict[Reason, _ProblemTemplate]] = {
     "crashed": _ProblemTemplate(
         "ServiceDown",
@@ -97,6 +109,7 @@ _PROBLEMS: Final[dict[Reason, _ProblemTemplate]] = {
     ),
     "impaired": _ProblemTemplate("ServiceDegraded", "warning", "The state of {0} is degraded."),
 }
+
 # The problem for a deployed service, which systemd restarts, and which only a deploy retires.
 _CRASHED_AND_DEPLOYED: Final = _ProblemTemplate(
     "ServiceDown",
@@ -299,13 +312,18 @@ class ServiceScan:
         self._node = node
         self._states = states
         self._problems = problems
-        self._queued = set(node.catalog.services.by_name)  # They still have to be judged.
+
+        # The services that still have to be judged.
+        self._queued = set(node.catalog.services.by_name)
+
         self._due = set[ServiceName]()  # The services that are left for the scan in progress.
         self._resting = set[ServiceName]()
         self._rested_ticks = 0
         self._spent_steps = 0  # The cost of judging the resting services.
         self._pause_ticks = 0  # The ticks until the next scan begins, or 0 during a scan.
-        self._steps = self._scan_forever()  # Taking one item performs one step of the scan.
+
+        # The scan in progress. Taking one item from this generator performs one step.
+        self._steps = self._scan_forever()
 
     def attach(self) -> None:
         self._node.observers.on_services_changed.append(self._on_changed)

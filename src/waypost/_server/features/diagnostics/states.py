@@ -55,7 +55,8 @@ from waypost.model import (
     is_resolvable,
 )
 
-NAMED_MAX: Final = 3  # An explanation names this many instances, which keeps it on a few lines.
+# The number of instances that an explanation names, which keeps it on a few lines.
+NAMED_MAX: Final = 3
 
 Reason = Literal[
     # The service has no instance, and is down because:

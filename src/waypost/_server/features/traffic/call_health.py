@@ -40,16 +40,26 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
-# Younger calls always count. This covers two reports of each calling process.
+# The age below which calls always count. It covers two reports of each calling process.
 _LATEST_S: Final = 2 * REPORT_S
-_PERIODS_MAX: Final = 8  # Even at one call in each, this many retained periods can show a fault.
-# A large enough sample (20). `level_of` says "failing" if a quarter of the calls fail, and these
-# are at least five.
+
+# The number of periods that are retained. Even at one call in each, they can show a fault.
+_PERIODS_MAX: Final = 8
+
+# The number of calls (20) that is a large enough sample. `level_of` says "failing" if a quarter of
+# the calls fail, and at least five do.
 _CALLS_MIN: Final = SAMPLE_MIN / FAILING_SHARE
-VALID_MIN_S: Final = 20.0  # A judgment outlasts the longest interval between reports.
-VALID_MAX_S: Final = 120.0  # A consumer that has stopped is soon ignored.
-FORGET_S: Final = 600.0  # An idle identity's calls are kept, so that rare failures can add up.
-# Takes the place of an identity if only the providers report the failures.
+
+# How long a judgment lasts at least, which is more than the longest interval between reports.
+VALID_MIN_S: Final = 20.0
+
+# How long a judgment lasts at most, so that a consumer that has stopped is soon ignored.
+VALID_MAX_S: Final = 120.0
+
+# How long the calls of an idle identity are retained, so that rare failures can add up.
+FORGET_S: Final = 600.0
+
+# The name that takes the place of an identity if only the providers report the failures.
 PROVIDERS: Final = "its providers"
 
 
@@ -59,7 +69,10 @@ class _Caller:
 
     periods: list[Period] = field(default_factory=list[Period])
     is_failing: bool = False
-    until_s: float = 0.0  # The next report is then overdue, and `is_failing` is ignored.
+
+    # The time at which the next report is overdue. From then on, `is_failing` is ignored.
+    until_s: float = 0.0
+
     unrouted_s: float = -inf  # The time of the latest call that found no instance.
 
     def add(self, counts: CallCounts, now_s: float) -> None:

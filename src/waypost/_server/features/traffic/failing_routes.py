@@ -31,18 +31,31 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
-ROUTES_MAX: Final = 10  # Per service. An operator reads about this many.
-RETAINED_S: Final = 900.0  # Counted from a route's last failure. A rollback is shown equally long.
-_HALF_LIFE_S: Final = 30.0  # Old failures lose their rank, so that a new fault comes first.
+# The number of routes per service, which is about as many as an operator reads.
+ROUTES_MAX: Final = 10
+
+# How long a route is listed after its last failure. A rollback is shown equally long.
+RETAINED_S: Final = 900.0
+
+# How quickly old failures lose their rank, so that a new fault comes before an old one.
+_HALF_LIFE_S: Final = 30.0
+
 # A route that has failed within this time is listed before all that have stopped failing.
 _CURRENT_S: Final = 30.0
-_INSTANCES_MAX: Final = 3  # If more fail on a route, the fault is not that of an instance.
-_STATUSES_MAX: Final = 4  # Per route. Any further statuses are counted as "unknown".
+
+# The number of instances that a route names. With more, the fault is not that of an instance.
+_INSTANCES_MAX: Final = 3
+
+# The number of different statuses that a route counts. Any others are counted as "unknown".
+_STATUSES_MAX: Final = 4
+
 # This many siblings show that a segment is a path parameter, such as an id.
 _SIBLINGS_MIN: Final = 3
 
-_WORST_ROUTES: Final = 20  # The overview then fits on a screen.
-_ROUTES_PER_SERVICE: Final = 3  # In the overview. This leaves room for the other services.
+_WORST_ROUTES: Final = 20  # The number of routes in the overview, which then fits on a screen.
+
+# The number of one service's routes in the overview, which leaves room for the other services.
+_ROUTES_PER_SERVICE: Final = 3
 
 
 class _Key(NamedTuple):
@@ -60,13 +73,14 @@ class _Failures(msgspec.Struct, gc=False):
     account: str  # The identity whose share of the memory includes this entry.
     first_s: float
     last_s: float
-    by_callers: dict[str, int] = {}  # By status.
-    by_providers: dict[str, int] = {}  # By status.
+    by_callers: dict[str, int] = {}  # The failures that callers have reported, by status.
+    by_providers: dict[str, int] = {}  # The failures that providers have reported, by status.
     # The instances that have failed, with the latest one last. The list keeps one more than
     # `_INSTANCES_MAX`, which shows that there are further instances.
     instances: list[InstanceId] = []
     weight: float = 0.0  # The number of failures at `last_s`, in which older ones count less.
-    # True if it has received the failures of a route for which there was no room.
+
+    # True if this entry has received the failures of a route for which there was no room.
     is_remainder: bool = False
 
     def rank(self, now_s: float) -> float:
@@ -104,7 +118,7 @@ class _Failures(msgspec.Struct, gc=False):
         return {status: larger[status] for status in sorted(larger, key=lambda name: -larger[name])}
 
 
-_Routes = dict[_Key, _Failures]  # The failures of one service.
+_Routes = dict[_Key, _Failures]  # The failures of one service, by route and version.
 
 
 def _count(statuses: dict[str, int], status: str, count: int) -> None:
@@ -309,7 +323,7 @@ class FailingRoutes:
 class _RankedRoute(NamedTuple):
     place: int  # The route's position among those of its service.
     urgency: _Urgency
-    rows: list[FailingRoute]  # One for each version.
+    rows: list[FailingRoute]  # A row for each version.
     service_rows: int  # The number of rows in the full list of its service.
 
 

@@ -29,10 +29,14 @@ from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost.errors import Denied, Invalid
 from waypost.model import InstanceId, Record, Revision, ServiceName
 
-# How long an instance is found after it has left. Gateways give up on a request after a minute.
+# How long an instance can still be found after it has left. Gateways give up on a request after a
+# minute.
 LEFT_MS: Final = 120_000
+
 INDEX_MS: Final = 60_000  # An index is dropped at this age, in case no reporter needs it any more.
-_HOLDERS_MAX: Final = 8  # The instances remembered per address. Few keep a lookup cheap.
+
+# The number of instances that are remembered for one address, which keeps a lookup cheap.
+_HOLDERS_MAX: Final = 8
 
 _Address = tuple[str, int]
 
@@ -125,7 +129,7 @@ class AddressIndexes:
     def __init__(self, catalog: Callable[[], Catalog], cluster_ms: Callable[[], int]) -> None:
         self._catalog = catalog
         self._cluster_ms = cluster_ms
-        self._indexes: dict[ServiceName, ServiceAddresses] = {}  # Oldest first.
+        self._indexes: dict[ServiceName, ServiceAddresses] = {}  # The indexes, oldest first.
 
     def of(self, service: ServiceName) -> Steps[ServiceAddresses]:
         """Return the up-to-date index of a service. The caller must check the client's grants."""

@@ -32,10 +32,15 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
-_HISTORIES_MAX: Final = 2 * ROWS_MAX  # In total. An instance has one for each of the two sides.
-# Searching for old reports at most this often saves CPU time.
+# The number of instance histories in total. An instance has one for each of the two sides.
+_HISTORIES_MAX: Final = 2 * ROWS_MAX
+
+# The minimum time between two searches for old reports, which saves CPU time.
 _EXPIRY_INTERVAL_S: Final = 2 * REPORT_S
-_CALLERS_MAX: Final = 100  # Per service. Any client can invent their names.
+
+# The number of callers that are retained for a service. Any client can invent their names.
+_CALLERS_MAX: Final = 100
+
 _RECENT_S: Final = 60  # The age up to which `recent` returns attempts.
 
 

@@ -38,30 +38,45 @@ from waypost.model import InstanceId
 RETAINED_S: Final = 330.0
 
 UNANSWERED_STATUSES: Final = (CONNECT, TIMEOUT, CANCELED)
-# Two attempts without a response cause an ejection, so they show a fault.
+
+# The number of attempts without a response that shows a fault, because two cause an ejection.
 UNANSWERED_MIN: Final = 2
-OTHERS_MIN: Final = 10  # The attempts on other instances that a comparison needs.
-_SUCCESSES_MIN: Final = 3  # This many show a repair, or an instance's latency.
-_PATTERN_PERIODS: Final = 3  # This many periods show a pattern of failures.
-_PERIODS_MAX: Final = 10  # Per instance.
+
+OTHERS_MIN: Final = 10  # The number of attempts on other instances that a comparison needs.
+_SUCCESSES_MIN: Final = 3  # The number of successes that show a repair, or an instance's latency.
+_PATTERN_PERIODS: Final = 3  # The number of periods that show a pattern of failures.
+_PERIODS_MAX: Final = 10  # The number of periods that are retained for an instance.
 # Every process that still calls an instance reports on it within this time.
 _REPORT_GAP_S: Final = 1.5 * REPORT_S
-_MACHINES_MAX: Final = 5  # The callers' machines without a response that are kept per instance.
+
+# The number of callers' machines without a response that are retained for an instance.
+_MACHINES_MAX: Final = 5
 
 # No instance is slow below this latency (100 ms), because a busy machine adds that much.
 SLOW_BUCKET: Final = bucket_of(100_000_000)
-_SLOWER_BUCKETS: Final = 7  # A slow instance is five times slower than the others.
+
+# How much slower than the others a slow instance is. Seven buckets are a factor of five.
+_SLOWER_BUCKETS: Final = 7
+
 # How long the weak faults, "silent" and "flaky", last if an instance gets no further attempts. The
 # time is so short that a single attempt without a response cannot raise an alert.
 _UNCONFIRMED_S: Final = 240.0
-_USUAL_FAILURE_SHARE: Final = 0.02  # Up to this share, the other instances are taken to work.
-# How unlikely it must be as a coincidence that an instance only fails while the others work.
-# Callers eject an instance after two or three failures, so those few must be able to reach it.
-# Three failures beside three successes of the others have a chance of 0.05.
+
+# The share of failed attempts up to which the other instances are taken to work.
+_USUAL_FAILURE_SHARE: Final = 0.02
+
+# An instance that only fails, while the others work, is faulty if the chance of a coincidence is at
+# most this. Callers eject an instance after two or three failures, so those few must be able to
+# reach the limit. Three failures beside three successes of the others have a chance of 0.05.
 _CHANCE_IF_DEAD: Final = 0.06
-_CHANCE_IF_OTHERS_WORK: Final = 1e-3  # The same for an instance that also has successes.
-# The same if the others fail too. Every report on every instance is a new chance for bad luck.
+
+# The limit on the chance of a coincidence if the instance also has successes, and the others work.
+_CHANCE_IF_OTHERS_WORK: Final = 1e-3
+
+# The limit on the chance of a coincidence if the other instances fail too. It is low, because every
+# report on every instance is a new chance for bad luck.
 _CHANCE_IF_OTHERS_FAIL: Final = 1e-5
+
 # The ratio of two failure rates from which a different mix of calls no longer explains them.
 _DILUTION_MAX: Final = 5
 _TICKS_PER_S: Final = 4  # The precision with which the times of reports are compared.
@@ -80,7 +95,7 @@ class _Period(Period):
 
     ended_s: float = -inf
     failed_s: float = inf  # The time of the first report with a failure.
-    throttled: int = 0  # The failures with the status 429, which is no server error.
+    throttled: int = 0  # The number of failures with the status 429, which is not a server error.
     quickest: int = BUCKETS  # The lowest latency bucket. The initial value is above all buckets.
     # The highest median of the reports as a latency bucket, or None if none had latencies.
     median: int | None = None

@@ -18,9 +18,12 @@ from waypost._server.features.traffic.slots import SLOT_S, WINDOW_SLOTS, Traffic
 from waypost._server.runtime.chunking import Steps
 from waypost.model import InstanceId, Record, Revision, ServiceName
 
-# How long a caller's report shows what the callers can see, apart from its interval.
+# How long a caller's report counts as evidence of what the callers can see. The interval between
+# reports is added to it.
 _RECENT_S: Final = WINDOW_SLOTS * SLOT_S
-_EXPIRY_INTERVAL_S: Final = 60  # Between two searches for the entries of removed instances.
+
+# The time between two searches for the entries of removed instances.
+_EXPIRY_INTERVAL_S: Final = 60
 
 
 class _Instance(msgspec.Struct, gc=False):
@@ -35,9 +38,14 @@ class _Instance(msgspec.Struct, gc=False):
 
 class _Service(msgspec.Struct, gc=False):
     instances: dict[InstanceId, _Instance] = {}
-    named_s: float = -inf  # The latest report of a caller that sees which instance gets each call.
-    unnamed_s: float = -inf  # The latest report of a caller that does not.
-    # The latest partial or dropped report, which may hide calls to any instance.
+
+    # The time of the latest report of a caller that sees which instance gets each call.
+    named_s: float = -inf
+
+    # The time of the latest report of a caller that does not see which instance gets each call.
+    unnamed_s: float = -inf
+
+    # The time of the latest partial or dropped report, which may hide calls to any instance.
     missed_s: float = -inf
 
 

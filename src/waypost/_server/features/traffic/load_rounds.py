@@ -24,22 +24,37 @@ from waypost._server.registry.peers import Channel, PeerChannels
 from waypost.errors import Invalid
 from waypost.model import LoadReport, ServiceName
 
-# The limit on the work for load reports, in protocol frames. Above it, the node publishes weights
-# less often, so most of its capacity remains for client requests.
+# The maximum rate of load reporting work, in protocol frames per second. If the work would exceed
+# this rate, the node publishes weights less often. Most of the node's capacity therefore remains
+# available for client requests.
 FRAMES_PER_S: Final = 5_000
-ROUND_S_MAX: Final = 10.0  # Older weights no longer reflect the load on the instances.
-_INSTANCES_PER_FRAME: Final = 10  # Computing their weights takes about as long as sending a frame.
-_BYTES_PER_FRAME: Final = 8_192  # Large frames take longer to send, so they count as several.
-# The processes of one instance that count toward the cost of a round. The limit keeps a client from
-# delaying the updates by sending fake process ids.
+
+# The maximum interval between weight updates. Weights that are older than this interval no longer
+# reflect the current load on the instances.
+ROUND_S_MAX: Final = 10.0
+
+# The number of instances that count as one frame toward `FRAMES_PER_S`. Computing the weights of
+# this many instances takes about as long as sending one frame.
+_INSTANCES_PER_FRAME: Final = 10
+
+# The number of payload bytes that count as one extra frame toward `FRAMES_PER_S`. Large frames take
+# longer to send than small frames.
+_BYTES_PER_FRAME: Final = 8_192
+
+# The number of processes of one instance that count toward the cost of a round. The limit keeps a
+# client from delaying the updates by sending fake process ids.
 _PROCESSES_MAX: Final = 64
-_RELAYED_MAX: Final = 1_000  # Load reports per peer message, which keeps the messages small.
-# Far above any realistic number in a load report. It keeps sums from overflowing to infinity.
+
+# The maximum number of load reports in one peer message. The limit keeps the messages small.
+_RELAYED_MAX: Final = 1_000
+
+# The maximum value of a number in a load report. The limit is far above any realistic value, and
+# prevents sums from overflowing to infinity.
 _NUMBER_MAX: Final = 1e9
 
 _decode_reports: Final = msgspec.msgpack.Decoder(list[LoadReport]).decode
 
-Listener = Callable[[bytes], None]  # Receives the encoded weights of a service.
+Listener = Callable[[bytes], None]  # A callback that receives the encoded weights of a service.
 
 
 class LoadRounds:
@@ -47,7 +62,10 @@ class LoadRounds:
 
     def __init__(self, catalog: Callable[[], Catalog]) -> None:
         self._catalog = catalog
-        self.round_s = REPORT_S  # Depends on the cost of the previous rounds.
+
+        # The duration of a round, which depends on the cost of the previous rounds.
+        self.round_s = REPORT_S
+
         self._services: dict[ServiceName, LoadWeights] = defaultdict(LoadWeights)
         self._listeners: dict[ServiceName, dict[Listener, None]] = {}
         # The services whose latest weights were not uniform.
@@ -56,7 +74,10 @@ class LoadRounds:
         self._unrelayed: list[LoadReport] = []
         # The processes that have reported in this round, as instance id and process number.
         self._reporters: set[tuple[str, int]] = set()
-        self._timer: asyncio.TimerHandle | None = None  # Ends the current round, if one is running.
+
+        # The timer that ends the current round, or None if no round is running.
+        self._timer: asyncio.TimerHandle | None = None
+
         self._channel: Channel
 
     def attach(self, peers: PeerChannels) -> None:

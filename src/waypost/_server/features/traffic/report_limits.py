@@ -22,20 +22,30 @@ from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Invalid
 
 REPORT_COST: Final = 15
-CALLS_COST: Final = 1  # For a report's counts of whole calls to one service.
-TOTAL_COST: Final = 2  # For the total of one version, or of the calls that found no instance.
-_ROUTE_COST: Final = 3  # For one failing request path, if the service's list is already full.
+CALLS_COST: Final = 1  # The cost of a report's counts of whole calls to one service.
+
+# The cost of storing the total of one version, or of the calls that found no instance.
+TOTAL_COST: Final = 2
+
+# The cost of recording one failing request path, if a service's list of them is already full.
+_ROUTE_COST: Final = 3
+
 _ENTRIES_PER_UNIT: Final = 12  # This many latency buckets and statuses of a row cost one unit.
 
-_REQUESTS_MAX: Final = 10**8  # Per instance and report. No process is nearly that fast.
+# The most attempts on one instance in one report. No process is nearly that fast.
+_REQUESTS_MAX: Final = 10**8
 
-# Above this rate of reported instances, clients report less often. It takes 4% of a core.
+# The rate of reported instances above which clients report less often. This rate takes 4% of a
+# core.
 ROWS_PER_S: Final = 4_000
-# The rows from a node's own clients that the tenants share in each slot. The limit protects the
-# peers from clients that ignore the interval. It allows one tenant 20,000 clients with a few
-# instances each.
+
+# The number of rows from a node's own clients that the tenants share in each slot. The limit
+# protects the peers from clients that ignore the interval. It allows one tenant 20,000 clients with
+# a few instances each.
 ROWS_PER_SLOT_MAX: Final = 720_000
-INTERVAL_S_MAX: Final = 15.0  # Between reports, so that a rollout still sees a failure soon.
+
+# The longest interval between reports, so that a rollout still sees a failure soon.
+INTERVAL_S_MAX: Final = 15.0
 
 
 def cost_of_attempts(
@@ -165,7 +175,7 @@ class ReportQuota:
 
     def __init__(self) -> None:
         self._slot = 0
-        self.rows = SharedLimit(ROWS_PER_SLOT_MAX)  # By identity, in the current slot.
+        self.rows = SharedLimit(ROWS_PER_SLOT_MAX)  # The rows of each identity in the current slot.
 
     def admits(self, identity: str, now_s: float) -> bool:
         """Return False if an identity has used its share of the current slot's rows."""

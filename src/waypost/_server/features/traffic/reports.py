@@ -49,16 +49,19 @@ from waypost.errors import Denied, Overloaded
 from waypost.model import Revision, ServiceName, validate_service
 
 RELAY_S: Final = 0.5  # Reports are collected for this long, and then relayed in one message.
-_RELAYED_ROWS_MAX: Final = 2_000  # This many rows are relayed at once, to keep messages small.
 
-# The pause between two scans of a service. A scan takes about 0.1% of the pause.
+# The number of rows at which reports are relayed at once, which keeps the messages small.
+_RELAYED_ROWS_MAX: Final = 2_000
+
+# The pause between two scans of a service, per instance. A scan takes about 0.1% of the pause.
 _RESCAN_S_PER_INSTANCE: Final = 0.001
 
 # How long a slot waits for reports after they are due, to allow for the relay and busy clients.
 _LATE_S: Final = 2.0
 
-# Receives an identity ("" for a client without a token), a service, the rows, the reporter's kind,
-# and the seconds since the report's period began. It must not change the counts.
+# A callback that receives an identity, a service, the rows, the reporter's kind, and the number of
+# seconds since the report's period began. The counts must not be changed. The identity is "" for a
+# client without a token.
 OnCounts = Callable[[str, ServiceName, list[InstanceCounts], TrafficSource, float], None]
 
 
@@ -71,7 +74,7 @@ class RelayedReport(msgspec.Struct, array_like=True, gc=False):
     machine: str = ""
 
 
-# A batch has the time at which it was sent, on the sender's clock, and its reports.
+# Decodes a batch into the time at which it was sent, on the sender's clock, and its reports.
 decode_relayed: Final = msgspec.msgpack.Decoder(tuple[float, list[RelayedReport]]).decode
 
 
@@ -188,7 +191,10 @@ class Traffic:
     ) -> None:
         # Called for every service in every report of the cluster.
         self.on_counts: list[OnCounts] = []
-        self.shortest_s = REPORT_S  # The interval between reports while the node is not busy.
+
+        # The interval between a client's reports while the node is not busy.
+        self.shortest_s = REPORT_S
+
         self._catalog = catalog
         self._clock = TrafficClock(clock, wall_ms)
 

@@ -13,7 +13,8 @@ from waypost._server.runtime.chunking import cooperatively, sorted_cooperatively
 from waypost.errors import Invalid
 from waypost.model import Revision, ServiceName, validate_service
 
-LISTED_BYTES_MAX: Final = 1 << 20  # Fits about 8,000 splits without rollouts, or 1,500 rollouts.
+# The maximum size of a list. It fits about 8,000 splits without rollouts, or 1,500 rollouts.
+LISTED_BYTES_MAX: Final = 1 << 20
 
 
 class RoutingOperations:

@@ -30,14 +30,22 @@ from waypost._server.features.traffic.sums import (
 from waypost._server.tenants import SharedLimit
 from waypost.model import InstanceId, ServiceName
 
-SLOT_S: Final = 10  # A slot usually covers two reports of each consumer.
-SLOTS: Final = 360  # A series covers one hour.
-_FIELDS: Final = 4  # A point of a series has the requests, the errors, the p50 and the p99.
+# The resolution of the series. A slot usually covers two reports of each consumer.
+SLOT_S: Final = 10
+
+SLOTS: Final = 360  # The length of the series, which is one hour.
+
+# The numbers in a point of a series: the requests, the errors, the p50 and the p99.
+_FIELDS: Final = 4
+
 # The point of a slot without traffic. NaN stands for an unknown value.
 _NO_POINT: Final = array("f", [0.0, nan, nan, nan])
 
-CONSUMERS_MAX: Final = 1_000  # Per service and slot, which keeps a response small.
-WINDOW_SLOTS: Final = 3  # The slots behind the current figures, which are enough for a steady p99.
+# The maximum number of consumers of a service per slot, which keeps a response small.
+CONSUMERS_MAX: Final = 1_000
+
+# The number of slots behind the current figures, which is enough for a steady p99.
+WINDOW_SLOTS: Final = 3
 
 
 class Series:
@@ -51,8 +59,10 @@ class Series:
     def __init__(self, account: str, slot: int) -> None:
         self.account = account  # The identity whose quota of series includes this one.
         self.last = slot  # The latest slot with a report, which may still be open.
-        # Running totals of the attempts that this node's own clients have reported.
+
+        # Running totals of the attempts that this node's own clients have reported, by kind.
         self.local_counters: dict[TrafficSource, Sums] = {}
+
         # The points of consecutive slots, oldest first, with `_FIELDS` numbers each.
         self._points = array("f")
         self._end = 0  # The slot that follows the last one in `_points`.
@@ -142,7 +152,7 @@ class ServiceSlot(msgspec.Struct, eq=False):
     # The consumers' sums by instance and version, of the reports that begin in this slot. The
     # id is "" for instances that are not registered.
     called_by_instance: dict[tuple[InstanceId, str], Sums] = {}
-    consumers: dict[tuple[str, str], Sums] = {}  # By consumer and identity.
+    consumers: dict[tuple[str, str], Sums] = {}  # The sums by consumer and identity.
     is_partial: bool = False  # Whether some attempts are missing from the sums.
 
 
@@ -151,7 +161,9 @@ class Window(NamedTuple):
 
     slots: list[ServiceSlot]
     seconds: float
-    # The window without those of its end slots that the calls of consumers reach beyond.
+
+    # Copies of `slots` without the first slot, the last slot or both. An end is left out only if
+    # consumers have also reported calls just outside it. See `versions`.
     inner: Sequence[list[ServiceSlot]] = ()
 
     def versions(self) -> dict[str, Sums]:
@@ -184,8 +196,10 @@ class OpenSlot:
 
     def __init__(self, rows_max: int) -> None:
         self.services: dict[ServiceName, ServiceSlot] = {}
-        self._version_rows = SharedLimit(rows_max)  # For the sums by version.
-        self._detail_rows = SharedLimit(rows_max)  # For the sums by instance and by consumer.
+        self._version_rows = SharedLimit(rows_max)  # The limit on the sums by version.
+
+        # The limit on the sums by instance and by consumer.
+        self._detail_rows = SharedLimit(rows_max)
 
     def add_called(
         self, slot: ServiceSlot, reporter: Reporter, by_version: dict[str, Counts], share: float

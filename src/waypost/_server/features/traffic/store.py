@@ -43,18 +43,27 @@ from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
-SPARKLINE_SLOTS: Final = 30  # The series in a summary covers five minutes.
-# A series takes about 7 KB. A service has one, plus one per version. A single tenant can have half
-# of them.
+SPARKLINE_SLOTS: Final = 30  # The length of the series in a summary, which is five minutes.
+
+# The maximum number of series, of about 7 KB. A service has one, plus one per version. A single
+# tenant can have half of them.
 SERIES_MAX: Final = 20_000
-# An identity is short of quota if it has room for fewer new series than this share of its own. Its
-# idle series then expire after a window instead of an hour, so that new ones fit.
+
+# The ratio of free to used quota below which an identity's idle series expire early, to make room
+# for new ones. For example, an identity with 100 series is crowded if it may create fewer than 10
+# more. Its series then expire after one idle window (30 s) instead of an idle hour.
 _CROWDED_BELOW: Final = 0.1
-VERSIONS_MAX: Final = 16  # Per service. This allows a deployment every four minutes.
-# The sums of each kind in one slot, which take up to 26 MB. The sums by version are one kind, and
-# those by instance or by consumer are the other.
+
+# The maximum number of versions per service, which allows a deployment every four minutes.
+VERSIONS_MAX: Final = 16
+
+# The maximum number of sums of each kind in one slot. That many sums take up to 26 MB. The sums by
+# version are one kind, and those by instance or by consumer are the other.
 ROWS_MAX: Final = 20_000
-NO_VERSION: Final = "\0"  # Takes the place of a version for the calls that found no instance.
+
+# The key that takes the place of a version for the calls that found no instance.
+NO_VERSION: Final = "\0"
+
 # The key of all versions that have no series, which bounds the work of merging a slot.
 _OTHER_VERSIONS: Final = "\1"
 
@@ -75,11 +84,14 @@ class StoredService(msgspec.Struct, eq=False):
     recent: dict[int, ServiceSlot] = {}  # The closed slots of the window, by number.
     # The latest slot for which a consumer has reported. At first, it is long past.
     last_called: int = -SLOTS
-    last_expired_called: int = -SLOTS  # The latest such slot that has left the window.
+
+    # The latest slot with a consumer's report that has left the window.
+    last_expired_called: int = -SLOTS
+
     summary: TrafficSummary | None = None
     summary_end: int = 0  # The value of `TrafficStore.end` for which `summary` was computed.
     outline: Outline | None = None
-    outline_end: int = 0  # The same for `outline`.
+    outline_end: int = 0  # The value of `TrafficStore.end` for which `outline` was computed.
 
 
 class _Overlap(NamedTuple):
@@ -102,7 +114,8 @@ class TrafficStore:
         self._first_open = self.end
         # The slots that accept reports, by number.
         self._open = defaultdict[int, OpenSlot](lambda: OpenSlot(ROWS_MAX))
-        # Each series counts for the identity that has caused it.
+
+        # The quota of series. Each series counts for the identity that has caused it.
         self._series_quota = SharedLimit(SERIES_MAX)
 
     def add(
@@ -334,7 +347,14 @@ class TrafficStore:
     def _inner_parts(
         self, service: StoredService, slots: list[ServiceSlot]
     ) -> list[list[ServiceSlot]]:
-        """Return a window without each end beyond which consumers have reported calls."""
+        """Return shortened copies of a window's slots, for ``Window.inner``.
+
+        Consumers and providers report different periods, so a call near an end of the window can
+        be inside it for the provider and outside it for the consumer. If consumers have reported
+        calls just before the window, one copy therefore omits the first slot. If they have
+        reported calls after it, one copy omits the last slot. If both apply, a third copy omits
+        both slots, unless no provider's report would remain.
+        """
         start = self.end - WINDOW_SLOTS
         ends: list[ServiceSlot | None] = []
         if service.last_expired_called == start - 1:

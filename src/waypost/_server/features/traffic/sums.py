@@ -37,7 +37,10 @@ from waypost._base.protocol.reports.traffic import (
 # error gets a new entry only while the sum is less than half full, so that room remains for
 # failures. Otherwise, it is counted without its status.
 STATUSES_MAX: Final = 10
-_FAILURES: Final = FAILURES | {NO_INSTANCE}  # All other statuses are client errors.
+
+# The statuses that count as errors. All others are client errors.
+_FAILURES: Final = FAILURES | {NO_INSTANCE}
+
 # These statuses get an entry even in a full sum, because other figures depend on them.
 _ALWAYS_LISTED: Final = (CANCELED, CONNECT, NO_INSTANCE)
 # One bit for each kind of reporter, so that a set of kinds fits in an integer.
@@ -71,8 +74,11 @@ class Sums:
         self.client_errors = 0.0
         self.overdue = 0.0
         self.redirects = 0.0
-        self.provider_requests = 0.0  # The requests that providers have reported. `merge` sets it.
-        self.unaccounted = 0.0  # Those of them that no consumer has reported.
+
+        # The number of requests that providers have reported. `merge` sets it.
+        self.provider_requests = 0.0
+
+        self.unaccounted = 0.0  # The number of `provider_requests` that no consumer has reported.
         self.latency = _EMPTY["d" if is_counter else "f"][:]
         self.statuses: dict[str, float] = {}
         # The kinds of reporters behind the sums, as a combination of `_BITS`.

@@ -27,12 +27,15 @@ from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.model import Record, ServiceName, is_drained
 
-EXPORTED_MAX: Final = 1_000  # Combinations of service, version and source in the metrics.
+# The maximum number of combinations of service, version and source in the metrics.
+EXPORTED_MAX: Final = 1_000
+
 # The buckets that Prometheus receives, with their bounds, which double from 0.4 ms to 52 s.
 _EXPORTED_BUCKETS: Final = {
     bucket: f"{upper_bound_s(bucket):g}" for bucket in range(6, 60, BUCKETS_PER_DOUBLING)
 }
-# The version of the calls that found no instance. An error rate must include them.
+
+# The version label of the calls that found no instance. An error rate must include them.
 _NO_INSTANCE_LABEL: Final = "(no instance)"
 
 
@@ -44,8 +47,9 @@ class _InstanceSums(NamedTuple):
     cover a slightly different period, which ``scale`` corrects.
     """
 
-    # By instance id and version. The id is "" for an unknown instance.
+    # The sums by instance id and version. The id is "" for an unknown instance.
     by_instance: dict[tuple[str, str], Sums]
+
     scale: float  # The factor that makes these sums add up to the sums by version.
 
 

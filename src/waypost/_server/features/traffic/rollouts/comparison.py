@@ -47,7 +47,8 @@ from waypost._server.features.traffic.rollouts.evidence import (
 )
 from waypost._server.features.traffic.rollouts.samples import Path, Sample
 
-_REPAIR_MARGIN: Final = 1.25  # Turns the measured share of repaired calls into an upper estimate.
+# The factor that turns the measured share of repaired calls into an upper estimate.
+_REPAIR_MARGIN: Final = 1.25
 
 # The least allowance for client errors. A good version may validate requests more strictly.
 CLIENT_ERROR_RATE_MIN: Final = 0.05
@@ -63,8 +64,10 @@ _QUICK_BUCKET: Final = bucket_of(OVERDUE_S * 10**9 // 2)
 SLOWER_S_MIN: Final = 0.002
 # The extra latency that is allowed on a path without old calls. It suffices to cross an ocean.
 DISTANCE_S: Final = 0.15
-# The paths that are compared separately. This covers four zones at both ends.
+
+# The number of paths that are compared separately, which covers four zones at both ends.
 _PATHS_MAX: Final = 16
+
 # Above this share, repaired calls distort the mean latency of cold instances.
 _REPAIRED_MAX: Final = 0.1
 # Up to this `_Round.skew`, the two versions are assumed to serve similar calls.
@@ -79,8 +82,8 @@ class _Round(NamedTuple):
     interval: int
     new: Counts
     old: Counts
-    all_new: Counts  # Of this round and all earlier ones.
-    all_old: Counts  # Likewise.
+    all_new: Counts  # The new version's calls in this round and all earlier ones.
+    all_old: Counts  # The old version's calls in this round and all earlier ones.
     # The factor, at least 1, by which the ratio of new to old calls is lower than it should be.
     # Suppose that the new version's share rises to 50% late in a round, which then has 100 new and
     # 400 old calls. An outage after the rise fails equally many calls on both versions, so the
@@ -221,12 +224,16 @@ _PERCENTILES: Final = (
 class _PathCalls(msgspec.Struct, eq=False):
     """The calls on one path. They are pending until they have been compared."""
 
-    # The calls to warm and to cold instances of the new version.
+    # The calls to warm instances of the new version.
     pending_warm: Counts = msgspec.field(default_factory=Counts)
+
+    # The calls to cold instances of the new version.
     pending_cold: Counts = msgspec.field(default_factory=Counts)
 
     pending_old: Counts = msgspec.field(default_factory=Counts)
-    all_old: Counts = msgspec.field(default_factory=Counts)  # Of all rounds so far.
+
+    # The old version's calls in all rounds so far.
+    all_old: Counts = msgspec.field(default_factory=Counts)
 
 
 class _Baseline(NamedTuple):
@@ -250,11 +257,18 @@ class _LatencyComparison:
         self._plan = plan
         self._evidence = evidence
         self._paths: dict[Path, _PathCalls] = {}
-        self.cold_calls = ColdCalls()  # Reset by a round without calls to cold instances.
+
+        # The latency of the calls to cold instances. It is reset by a round without such calls.
+        self.cold_calls = ColdCalls()
+
         # The new version's timed calls that were compared with old calls on the same path.
         self.same_path_count = 0
-        self.other_path_count = 0  # Those that had to be compared with old calls on other paths.
-        self.warm_count = 0  # Those that went to warm instances, on any path.
+
+        # The new version's timed calls that had to be compared with old calls on other paths.
+        self.other_path_count = 0
+
+        # The new version's timed calls to warm instances that were compared, on any path.
+        self.warm_count = 0
 
     def add(self, sample: Sample) -> None:
         """Add the calls to one instance. Old calls on a path beyond ``_PATHS_MAX`` are dropped."""
@@ -374,11 +388,13 @@ class Comparison:
     def __init__(self, plan: RolloutPlan, intervals_min: int) -> None:
         """``intervals_min`` is the number of report intervals that the proof of a fault needs."""
         self.intervals_min = intervals_min
-        # The signal "cold", for instances that are slow just after their start, has another kind of
-        # test. Its figures are in `latency.cold_calls`.
+
+        # The evidence by signal. The signal "cold", for instances that are slow just after their
+        # start, has another kind of test. Its figures are in `latency.cold_calls`.
         self.evidence: dict[Signal, Evidence] = {
             signal: Evidence(intervals_min) for signal in SIGNALS if signal != "cold"
         }
+
         # The evidence that the old version fails more often than the new one.
         self.old_is_worse = Evidence(intervals_min)
         self._outcomes = _OutcomeComparison(plan, self.evidence, self.old_is_worse)
@@ -390,7 +406,7 @@ class Comparison:
         self._compared_new = Counts()
         self._compared_old = Counts()
         self.compared_in = 0  # The latest report interval in which calls were compared.
-        self.good = 0  # The successful calls to the new version that were compared.
+        self.good = 0  # The number of successful calls to the new version that were compared.
 
     def add(self, samples: Iterable[Sample]) -> None:
         """Add the calls of one report."""

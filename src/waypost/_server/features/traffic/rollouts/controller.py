@@ -56,8 +56,9 @@ class RolloutController:
         self._node = node
         self._checks = ExternalChecks(node, webhooks, self._refresh_progress)
 
-        # The services that have a canary. `_refresh_progress` maintains this.
+        # The progress of each service that has a canary. `_refresh_progress` maintains it.
         self._active: dict[ServiceName, Progress] = {}
+
         # The instances of the services that have a rule, each with the service's revision.
         self._fleets: dict[ServiceName, tuple[Revision | None, Fleet]] = {}
         # The tenants that last called each service, however long ago, oldest first.
@@ -76,6 +77,7 @@ class RolloutController:
         self._deciding = set[str]()  # The tenants whose decisions are queued or being made.
 
     def attach(self, traffic: Traffic) -> None:
+        """Follow the reports and the crashes, and decide about once a second."""
         node = self._node
         self._checks.attach()
         node.on_tick.append(self._tick)

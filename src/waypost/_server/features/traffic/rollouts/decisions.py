@@ -33,17 +33,20 @@ from waypost._server.features.traffic.rollouts.witnesses import (
     proven_repair,
 )
 
-# The calls that a canary must serve without an error to be labeled "passed". A version that fails a
-# fifth of its calls is very unlikely to look good for this many.
+# The number of calls that a canary must serve without an error to be labeled "passed". A version
+# that fails a fifth of its calls is very unlikely to look good for this many calls.
 _PASS_CALLS_MIN: Final = 50
+
 # How long an early step may last during a suspicion. Its share proves a fault only slowly.
 SUSPECTED_STEP_MS: Final = 55_000
 # How long a canary may last during a suspicion. Kubernetes waits as long for a Deployment.
 SUSPECTED_CANARY_MS: Final = 600_000
-# A clear fault is proved in this time. The providers need four reports, 5 s apart.
+
+# The time in which a clear fault is proved. The providers need four reports, 5 s apart.
 _PROOF_MS: Final = 30_000
 
-# The consecutive failures of the external check that fail a version. One can be a timeout.
+# The number of consecutive failures of the external check that fail a version. A single failure can
+# be a timeout.
 CHECK_FAILURES_MAX: Final = 3
 
 

@@ -60,8 +60,11 @@ DOUBT: Final = log(5)
 SUSPICION: Final = log(1.5)
 # The alternatives that are tested. Small ones find mild faults, and large ones react quickly.
 TIMES_WORSE: Final = (2, 8, 32)
-# With this floor, neither a good start nor one consumer's reports can hide a later fault for long.
+
+# The floor of a log ratio. With a floor, neither a good start nor one consumer's reports can hide a
+# later fault for long.
 LOG_RATIO_MIN: Final = -5.0
+
 # The floor when a rollout raises the share of calls, which can overload a good version.
 _LOG_RATIO_MIN_AT_STEP: Final = -1.0
 # The most that one report interval may add to a log ratio, by the intervals that a proof needs. The
@@ -69,23 +72,28 @@ _LOG_RATIO_MIN_AT_STEP: Final = -1.0
 # One interval too few adds at most 4.5, which is just below `PROOF` (about 4.6).
 _GAIN_MAX_BY_INTERVALS: Final = {2: 4.5, 3: 2.25}
 
-_NORMAL_SLOWDOWN: Final = 3.0  # A cold start explains this much.
-# Suggests a fault. The margin allows for machines that differ in speed.
+_NORMAL_SLOWDOWN: Final = 3.0  # The slowdown that a cold start explains.
+
+# The slowdown that suggests a fault. The margin allows for machines that differ in speed.
 _DOUBTFUL_SLOWDOWN: Final = 3.5
-_FAULTY_SLOWDOWN: Final = 4.1  # The lowest that can prove a fault.
+
+_FAULTY_SLOWDOWN: Final = 4.1  # The lowest slowdown that can prove a fault.
 # The distance from `_NORMAL_SLOWDOWN` that a proof needs. It allows for repeated testing.
 _STANDARD_ERRORS_MIN: Final = 4.25
 _COLD_CALLS_MIN: Final = 10  # From this many calls on, their variance is a usable estimate.
 # The logarithm of the ratio between the latencies of two adjacent histogram buckets.
 _LOG_PER_BUCKET: Final = log(2) / BUCKETS_PER_DOUBLING
-_SLOW_INTERVALS_KEPT: Final = 3  # No proof needs more.
+_SLOW_INTERVALS_KEPT: Final = 3  # The most slow report intervals that any proof needs.
 
 # The fewest calls that show a fault. One reset connection can fail a call and its retry.
 _FAULT_CALLS_MIN: Final = 3
-# The fewest calls or errors of the old version that can excuse the canary, for the same reason.
+
+# The fewest calls or errors of the old version that can excuse the canary. One reset connection can
+# fail a call and its retry.
 _OLD_SAMPLE_MIN: Final = 3
-# The standard deviations by which the canary's error rate must exceed a failing old version's.
-# Identical code does so about once in 100 comparisons.
+
+# The number of standard deviations by which the canary's error rate must exceed a failing old
+# version's. Identical code does so about once in 100 comparisons.
 _DEVIATIONS_MIN: Final = 2.5
 
 
@@ -161,7 +169,7 @@ def _log_likelihood_ratio(bad_new: float, bad_old: float, chance: float, times: 
     return bad_new * log(times) - (bad_new + bad_old) * log1p((times - 1) * chance)
 
 
-TenantEvidence = Sequence[Evidence]  # One for each of a tenant's reporters.
+TenantEvidence = Sequence[Evidence]  # The evidence of each of a tenant's reporters.
 
 
 def strength_of(tenants: Sequence[TenantEvidence]) -> float:
@@ -236,9 +244,15 @@ class ColdCalls(msgspec.Struct, eq=False):
     """
 
     calls: int = 0
-    old_calls: int = 0  # The calls to the old version from which the reference was computed.
+
+    # The number of calls to the old version from which the reference was computed.
+    old_calls: int = 0
+
     log_sum: float = 0.0  # The sum of the logarithms of the slowdowns.
-    log_squares: float = 0.0  # The sum of the squares of those logarithms, for the variance.
+
+    # The sum of the squared logarithms of the slowdowns, for the variance.
+    log_squares: float = 0.0
+
     # The latest report intervals in which the calls were slower than a cold start explains.
     slow_intervals: set[int] = set()
 

@@ -27,7 +27,9 @@ _SUSPICIONS: Final[dict[Signal, str]] = {
     "client_errors": "may return more client errors than the old version",
     "redirects": "may redirect more calls than the old version",
 }
-# A status shows an unsuspected figure if it is this many times the old version's rate.
+
+# A status shows a figure that is not under suspicion only if the canary's rate is more than this
+# many times the old version's.
 _NOTABLE_RATIO: Final = 1.25
 
 

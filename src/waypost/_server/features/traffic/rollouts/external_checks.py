@@ -24,10 +24,11 @@ from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName
 
-# Between the calls in one step. Business metrics rarely change faster.
+# The interval between the calls in one step. Business metrics rarely change faster.
 INTERVAL_NS: Final = 10_000_000_000
-# The concurrent calls, of which a tenant may use half. A rollout has one call at a time, so a
-# tenant can have 64 rollouts even if all their checks hang.
+
+# The number of concurrent calls. A tenant may use half of them. A rollout has one call at a time,
+# so a tenant can have 64 rollouts even if all their checks hang.
 CALLS_MAX: Final = 128
 
 

@@ -19,7 +19,9 @@ RESTARTED_MS: Final = 360_000
 # The zone of calls that may have gone to any of several zones. No real zone has this name.
 _UNKNOWN_ZONE: Final = "\1"
 
-RESTARTS_MAX: Final = 3  # This many fail a version. One or two can be the fault of a machine.
+# The number of restarts that fail a version. One or two can be the fault of a machine.
+RESTARTS_MAX: Final = 3
+
 # The restarts per instance that fail a large fleet, which always has some restarts.
 RESTARTED_SHARE_MAX: Final = 0.25
 
@@ -53,8 +55,13 @@ class Fleet:
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
         self.members: dict[InstanceId, _Member] = {}
-        self.running = Counter[str]()  # The resolvable instances of each version that runs.
-        self.healthy = Counter[str]()  # Those of them that are not suspect.
+
+        # The number of resolvable instances of each version that runs.
+        self.running = Counter[str]()
+
+        # The number of resolvable instances of each version that are not suspect.
+        self.healthy = Counter[str]()
+
         self._arrivals: dict[str, int] = {}  # The lowest incarnation of each running version.
         # The resolvable instances by kind, from which `Offers` computes shares.
         self._candidates = Counter[Candidate]()
@@ -114,11 +121,14 @@ class Restarts:
 
     def __init__(self, includes: Callable[[str], bool]) -> None:
         self._includes = includes
-        self._healthy = set[_Process]()  # As of the latest fleet.
+        self._healthy = set[_Process]()  # The processes that were healthy in the latest fleet.
         # For each process that has left, the deadline for a new one to count as its restart.
         self._missing: dict[_Process, int] = {}
-        self._crashed = set[_Process]()  # Kept for as long as a fleet may still list them.
-        self.count = 0  # The crashes, failed checks and replacements so far.
+
+        # The instances that have crashed, for as long as a fleet may still list them.
+        self._crashed = set[_Process]()
+
+        self.count = 0  # The number of crashes, failed checks and replacements so far.
         self.instances = 1  # The highest number of healthy instances so far.
 
     def note_crash(self, last: Record) -> None:
@@ -208,7 +218,9 @@ class RestartComparison:
     def __init__(self, rule: RoutingRule, new_version: str) -> None:
         self.new = Restarts(lambda version: version == new_version)
         self.old = Restarts(rule.accepts)
-        self.count_when_healthy = 0  # The canary's restarts when it last had a healthy instance.
+
+        # The canary's number of restarts when it last had a healthy instance.
+        self.count_when_healthy = 0
 
     @property
     def is_fault(self) -> bool:

@@ -36,11 +36,17 @@ from waypost.model import Revision, ServiceName
 
 log = logging.getLogger("waypost.server")
 
-RETRY_DELAYS_S: Final = (1, 4, 15)  # Together, they outlast a restart of the receiver.
+# The delay before each retry. Together they outlast a restart of the receiver.
+RETRY_DELAYS_S: Final = (1, 4, 15)
+
 # How long a notification may wait. That outlasts an election, and older news would mislead.
 RETAINED_MS: Final = 300_000
-QUEUED_MAX: Final = 2_048  # A tenant can have one notification waiting for each of 1,024 rollouts.
-REQUESTS_MAX: Final = 64  # At once. Changes are rare, so only webhooks that hang can reach it.
+
+# The number of waiting notifications. A tenant can have one for each of 1,024 rollouts.
+QUEUED_MAX: Final = 2_048
+
+# The number of concurrent requests. Changes are rare, so only webhooks that hang can reach it.
+REQUESTS_MAX: Final = 64
 
 _Event = Literal[
     "started", "step", "paused", "resumed", "completed", "rolled_back", "aborted", "canceled"
@@ -54,13 +60,13 @@ class _Notification(NamedTuple):
     rule: RoutingRule
     rollout: Rollout
     account: str
-    is_inherited: bool  # Whether another coordinator may have sent it.
+    is_inherited: bool  # Whether another coordinator may have sent this notification.
 
 
 class _Result(NamedTuple):
     """The end of a notification, which was either delivered or abandoned."""
 
-    failure: str  # Why it was abandoned, or "" if it was delivered.
+    failure: str  # The reason why the notification was abandoned, or "" if it was delivered.
 
 
 class _Outbox:
@@ -68,8 +74,10 @@ class _Outbox:
 
     def __init__(self) -> None:
         self.queue = deque[_Notification]()
-        # Some node has delivered or abandoned the notifications up to this revision.
+
+        # The revision up to which some node has delivered or abandoned the notifications.
         self.finished: Revision = 0
+
         # The cluster time after which the outbox is removed, unless `task` is running.
         self.expires_ms = 0
         # Sends the queue. Only the coordinator starts one.

@@ -37,7 +37,8 @@ from waypost.errors import Invalid, Rejected, UnknownRollout
 from waypost.model import ServiceName, validate_service
 from waypost.model._names import command_argument
 
-_ATTEMPTS: Final = 3  # For an action whose rule keeps changing. Even one such conflict is rare.
+# How often an action is tried if the rule keeps changing. Even one such conflict is rare.
+_ATTEMPTS: Final = 3
 
 
 class RolloutOperations:

@@ -108,7 +108,7 @@ class _Calls:
 class _CheckResults:
     """The latest results of the plan's external check, which is a webhook."""
 
-    failures: int = 0  # In a row.
+    failures: int = 0  # The number of consecutive failures.
     failure: str = ""  # Why the latest call failed, or "" if it passed.
     has_passed: bool = False  # Whether the latest call has passed, and belongs to the current step.
 
@@ -138,7 +138,9 @@ class Progress:
         self.rule = rule
         self.rollout = rollout
         self._may_operate = may_operate
-        self._counts_from_ms = min(rollout.since_ms, now_ms)  # In cluster time.
+
+        # The cluster time from which calls count.
+        self._counts_from_ms = min(rollout.since_ms, now_ms)
 
         # If the rollout is past its first step, assume that each earlier step took its least time.
         earlier_steps_ms = holds.holds_before(rollout.plan, rollout.step)
@@ -150,7 +152,10 @@ class Progress:
 
         # The time for which the canary has had a healthy instance.
         self.healthy_ms = earlier_steps_ms
-        self.step_ms = 0  # The part of that time that belongs to the current step of the rollout.
+
+        # The part of `healthy_ms` that belongs to the current step of the rollout.
+        self.step_ms = 0
+
         self.unhealthy_ms = 0  # The time since the canary last had a healthy instance.
         self.fleet = Fleet()
         self.share = _CanaryShare(rollout)

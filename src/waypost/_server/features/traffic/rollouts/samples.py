@@ -88,9 +88,12 @@ class Sampler:
         self._is_old = rule.accepts
         # The time of each new instance's first report. Unnamed instances share `_UNNAMED`.
         self._first_ms: dict[InstanceId, int] = {}
-        # The calls to each new instance, as consumers report them.
+
+        # The number of calls to each new instance that consumers have reported.
         self._called = Counter[InstanceId]()
-        self._served = Counter[InstanceId]()  # The same, as providers report them.
+
+        # The number of calls to each new instance that providers have reported.
+        self._served = Counter[InstanceId]()
 
     def retain(self, fleet: Fleet, started: Collection[InstanceId]) -> None:
         """Forget the instances that have left or restarted."""

@@ -40,12 +40,16 @@ from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 
-Tenant = Sequence[Comparison]  # A tenant has one comparison for each of its identities.
+# The comparisons of one tenant, which has one for each of its identities.
+Tenant = Sequence[Comparison]
 
-PROVIDERS: Final = "(providers)"  # Their name as a witness. No identity can have this name.
-# The identities with their own comparison, which bounds the work. The further identities of a trust
-# rule share one, and so do all further static identities.
+# The name of the providers as a witness. No identity can have this name.
+PROVIDERS: Final = "(providers)"
+
+# The number of identities with their own comparison, which bounds the work. The further identities
+# of a trust rule share one, and so do all further static identities.
 IDENTITIES_MAX: Final = 128
+
 _OTHERS: Final = "(others)"  # The tenant of all static identities beyond `IDENTITIES_MAX`.
 
 
@@ -114,8 +118,11 @@ class Witnesses:
 
     def __init__(self, plan: RolloutPlan) -> None:
         self._plan = plan
-        self.callers: dict[str, Comparison] = {}  # By identity.
-        self.tenants: dict[str, list[Comparison]] = {}  # The same comparisons by tenant.
+        self.callers: dict[str, Comparison] = {}  # The comparisons by identity.
+
+        # The comparisons of `callers`, grouped by tenant.
+        self.tenants: dict[str, list[Comparison]] = {}
+
         # The providers of the two versions report at different times, so an outage of both can make
         # one look worse in two report intervals. A proof from them therefore needs three.
         self.providers = Comparison(plan, intervals_min=3)
