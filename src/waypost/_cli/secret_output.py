@@ -64,7 +64,7 @@ def deliver(line: str, file: Path | None, as_json: object = None) -> None:
 
 
 def make_private(stream: TextIO) -> None:
-    """If a stream goes to a regular file, leave it to its owner alone, or raise ``OSError``.
+    """Restrict a stream's regular file, if any, to its owner, or raise ``OSError``.
 
     Call this before the registry learns of a new token, because a token that is not saved is lost.
     """

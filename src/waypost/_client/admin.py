@@ -177,7 +177,11 @@ async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncI
 
 
 async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:
-    """Send a request and return the response body. ``see`` is a command that shows its effect."""
+    """Send a request and return the response body.
+
+    After a timeout, the error advises the user to run the command ``see``, to check whether the
+    change was applied.
+    """
     async with _connected(server) as connection:
         try:
             async with asyncio.timeout(CHANGE_S):

@@ -109,7 +109,10 @@ class SharedLimit:
     __slots__ = ("_accounts", "_by_tenant", "_capacity", "_per_tenant", "total")
 
     def __init__(self, capacity: int | None = None, *, per_tenant: int | None = None) -> None:
-        """``capacity`` limits all tenants together, and ``per_tenant`` limits each of them."""
+        """Set the limits.
+
+        ``capacity`` limits all tenants together, and ``per_tenant`` limits each of them.
+        """
         assert capacity is not None or per_tenant is not None
         self._capacity = capacity
         self._per_tenant = per_tenant

@@ -126,7 +126,10 @@ class Manifests:
         self._scans = dict[Path, _Scan]()
 
     def compare(self, folder: Path) -> Comparison | None:
-        """Compare a folder with its manifest, or return None if it has none. Write nothing."""
+        """Compare a folder with its manifest, or return None if it has none.
+
+        Nothing is written to disk, but the result is kept in ``_scans`` for later calls.
+        """
         if folder not in self._scans:
             stored = self._read(folder)
             if stored is None:

@@ -39,7 +39,10 @@ class Proxy:
         allowed_hosts: Sequence[str] = (),
         tls_context: Callable[[], ssl.SSLContext] | None = None,
     ) -> None:
-        """``tls_context`` is called for each new connection. The default has the system's CAs."""
+        """Store the settings. ``tls_context`` is called for each new connection.
+
+        By default, instances are verified with the system's CAs.
+        """
         self._upstreams = upstreams
         self._router = router_of(balancer)
         self._allowed_hosts = allowed_hosts

@@ -39,7 +39,10 @@ class LocalChecks:
     def __init__(
         self, checks: Sequence[Check], program: Instance, is_stopping: Callable[[], bool]
     ) -> None:
-        """``program`` is the instance with the address on which the program listens."""
+        """Set up the local checks of a program.
+
+        ``program`` is the instance with the address on which the program listens.
+        """
         self._is_stopping = is_stopping
         self._prober = Probes(PlainDialer())
         self._statuses = dict[str, str]()

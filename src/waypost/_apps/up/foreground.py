@@ -48,7 +48,7 @@ class Foreground:
     """The command after ``--``, and its process once ``start`` has been called."""
 
     def __init__(self, command: Sequence[str], programs: Collection[FileProgram]) -> None:
-        """Raise ``Invalid`` if the command cannot be found."""
+        """Look up the command, and raise ``Invalid`` if it cannot be found."""
         if fault := fault_of(command[0]):
             raise Invalid(fault)
         if not shutil.which(command[0]):

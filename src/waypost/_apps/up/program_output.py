@@ -55,7 +55,10 @@ class ProgramOutput:
     """A pipe or a pseudoterminal, with a thread that reads it."""
 
     def __init__(self, on_line: Callable[[str], None], indent: int) -> None:
-        """``indent`` is the number of columns that ``on_line`` puts in front of each line."""
+        """Prepare to read a program's output.
+
+        ``indent`` is the number of columns that ``on_line`` puts in front of each line.
+        """
         self._on_line = on_line
         self._indent = indent
         # `descriptor` is the end for the program. Close it once the program has its own copy.

@@ -62,7 +62,7 @@ class Standby:
 
 
 def wait_for_order(channel: socket.socket, name: str) -> bool:
-    """In the child, adopt what ``Standby.run`` sends. Return False if the parent has ended."""
+    """Adopt in the child what ``Standby.run`` sends. Return False if the parent has ended."""
     assert sys.platform == "linux"
     _detach(channel)
     _set_title(f"waypost: {name} has not started yet")

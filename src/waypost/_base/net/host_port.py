@@ -27,11 +27,13 @@ def split_host_port(address: str) -> tuple[str, int]:
 
 
 def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, int]:
-    """Split an untrusted ``host:port`` address, or raise ``ValueError`` for the invalid part.
+    """Split an untrusted ``host:port`` address into its host, without brackets, and its port.
 
     The address must have a port if ``default_port`` is None. An IPv6 host may be written without
     brackets, as in Dubbo URLs. The text after its last colon is then the port only if
     ``default_port`` is None.
+
+    Raise ``ValueError``, which names the invalid part, if the address is malformed.
     """
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")

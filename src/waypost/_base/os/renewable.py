@@ -17,7 +17,7 @@ class Renewable[T]:
     """
 
     def __init__(self, files: Iterable[str | None], load: Callable[[], T]) -> None:
-        """Empty entries of ``files`` stand for options that are not set."""
+        """Store the arguments. Empty entries of ``files`` stand for options that are not set."""
         self._files = [Path(file) for file in files if file]
         self._load = load
         # The versions of the files at the last successful load, and its result.

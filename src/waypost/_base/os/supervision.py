@@ -48,7 +48,7 @@ class _Output:
     """
 
     def __init__(self, pipe: int, journal: int) -> None:
-        """The arguments are descriptors. ``pipe`` is -1 if there is nothing to copy."""
+        """Store the descriptors. ``pipe`` is -1 if there is nothing to copy."""
         self._pipe = pipe
         self._journal = journal
 
@@ -91,7 +91,9 @@ class Supervision:
     """Follows a running program. Every signal must be blocked."""
 
     def __init__(self, wrapper: int, program: int, pipe: int = -1, journal: int = -1) -> None:
-        """``wrapper`` is the descriptor of the socket, and ``program`` is a process id.
+        """Prepare to follow a program.
+
+        ``wrapper`` is the descriptor of the socket, and ``program`` is a process id.
 
         If the program writes to a ``pipe``, its output is copied to the descriptor ``journal``.
         """

@@ -144,7 +144,7 @@ def _may_start(program: FileProgram, confirmation: Path, server: str) -> bool:
 
 @contextmanager
 def _naming_keys() -> Generator[None]:
-    """If the block raises an error about a flag, name the key of the program's table instead."""
+    """Reword the block's error about a flag, so that it names the key of the program's table."""
     try:
         yield
     except Invalid as error:
@@ -157,7 +157,7 @@ def _naming_keys() -> Generator[None]:
 def _recording_errors(
     program: FileProgram, options: Mapping[str, Any], confirmation: Path | None
 ) -> Generator[None]:
-    """If the block raises, record a failed run of a worker or a job in the registry."""
+    """Record a failed run of a worker or a job in the registry if the block raises."""
     try:
         yield
     except Exception:

@@ -71,7 +71,7 @@ def fork_standby(name: str, *, keeps_terminal: bool = False) -> Standby | None:
 
 
 def _wait_and_run(channel: socket.socket, name: str, *, keeps_terminal: bool) -> NoReturn:
-    """In the forked child, wait for ``Standby.run``, run the command, and exit with its code."""
+    """Wait in the forked child for ``Standby.run``, run the command, and exit with its code."""
     assert sys.platform == "linux"
     code = 1
     try:

@@ -335,7 +335,9 @@ class Routing:
     ) -> None:
         """Set the instances and the rule, which take effect with the next ``publish``.
 
-        ``can_report`` states whether the rule's rollout learns the outcomes of this pool's calls.
+        The ``eligible`` instances may get calls. The ``expected`` ones are meant to get calls, and
+        include the unhealthy ones. ``can_report`` states whether the rule's rollout learns the
+        outcomes of this pool's calls.
         """
         self.rollout.set_rule(rule, can_report=can_report)
         self._rule = rule

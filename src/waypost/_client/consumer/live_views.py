@@ -32,7 +32,9 @@ class _Entry(msgspec.Struct, eq=False):
     key: str
     live_view: LiveView
     watch: ViewWatch
-    short_name: str  # The name as the program wrote it if the full name may still change, or "".
+    # The name that the program used, in lowercase. It is kept while its namespace is uncertain, so
+    # that the full name can be worked out again. Otherwise, it is "".
+    short_name: str
 
 
 class _SeenRevision(NamedTuple):
@@ -230,7 +232,11 @@ class LiveViews:
             watch.take(connection.welcome.cluster, kind, body)
 
     def _checkpoint_ages(self) -> None:
-        """Let each view record when it was last current, while the old connection still tells."""
+        """Let each view record when it was last current.
+
+        Call this before the connection changes, because that time depends on the last contact
+        through the old connection.
+        """
         for live_view in self._views():
             live_view.checkpoint()
 

@@ -306,8 +306,8 @@ class Freshness:
         """Wait until the pool reflects the changes that a pause of the process has delayed.
 
         The first time, also wait until the view is in the disk cache. By default, the wait for the
-        registry is brief. A call that would fail with the old instances passes the time until its
-        deadline, to wait longer.
+        registry is brief. If a call would fail with the old instances, pass the time until its
+        deadline as ``time_left_s``, to wait longer.
         """
         with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
             async with asyncio.timeout(self._pauses.caller_timeout_s(time_left_s)):

@@ -66,7 +66,10 @@ class ServiceTls:
     def __init__(
         self, open_keeper: Callable[[], CertificateKeeper] | None, on_change: Callable[[], None]
     ) -> None:
-        """``on_change`` is called if the certificate or its error changes."""
+        """Start without a certificate.
+
+        ``on_change`` is called if the certificate or its error changes.
+        """
         self._open_keeper = open_keeper
         self._on_change = on_change
         self._keeper: CertificateKeeper | None = None

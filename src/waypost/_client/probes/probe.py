@@ -64,7 +64,7 @@ class _Progress(msgspec.Struct):
 
 class Probes:
     def __init__(self, dialer: ProbeDialer, scripts: Scripts | None = None) -> None:
-        """Script checks always fail if ``scripts`` is None."""
+        """Set up the probes. Script checks always fail if ``scripts`` is None."""
         self._dialer = dialer
         self._scripts = scripts
         self._contexts = TlsContexts()

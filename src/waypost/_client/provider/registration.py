@@ -369,8 +369,8 @@ class RegistrationRequest:
         # That never applies to a permanent instance (one without a TTL). Programs often exit right
         # after registering such an instance, and a pending registration would then be lost.
         self._allows_background = wait is None and self._ttl_ms != 0
-        # How long to wait for an unreachable registry. With 0, the wait ends as soon as the channel
-        # gives up, or after the client's timeout.
+        # How long to wait for an unreachable registry. 0 means the client's timeout, except that a
+        # client that has never connected stops waiting once every address has failed.
         self._wait_s = wait or 0.0
 
         self._session = session

@@ -36,7 +36,10 @@ class Accounts:
     def __init__(
         self, look_up: Callable[[bytes], Awaitable[str]], default_token: Callable[[], str]
     ) -> None:
-        """``look_up`` returns the identity that has a token hash, or "" if none has."""
+        """Set up the accounts.
+
+        ``look_up`` returns the identity that has a token hash, or "" if none has.
+        """
         self._look_up = look_up
         self._default_token = default_token
         self._known: dict[bytes, str] = {}

@@ -158,7 +158,7 @@ class CheckTracker:
 
 class LocalChecks:
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
-        """``on_change`` is called when a check has a new finding to report."""
+        """Set up the checks. ``on_change`` is called when a check has a new finding to report."""
         self._on_change = on_change
         self._slots = Slots(SharedLimit(PROBES_MAX))
         self._probes = Probes(dialer)
@@ -403,7 +403,10 @@ class _RunningCheck:
 
 class CheckExchange:
     def __init__(self, dialer: Dialer, on_failure: Callable[[WaypostError], None]) -> None:
-        """``on_failure`` gets the first error of each series of failed requests."""
+        """Set up the exchange.
+
+        ``on_failure`` gets the first error of each series of failed requests.
+        """
         self.are_results_due = asyncio.Event()
         self.local = LocalChecks(dialer, self.are_results_due.set)
         self._on_failure = on_failure

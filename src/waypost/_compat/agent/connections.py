@@ -99,7 +99,7 @@ class NeededApis:
     """The APIs that an agent needs, such as "consul" and "xds", and those that its node lacks."""
 
     def __init__(self, needed: tuple[str, ...], fail_over: Callable[[], None]) -> None:
-        """``fail_over`` makes the agent connect to another node."""
+        """Track the needed APIs. ``fail_over`` makes the agent connect to another node."""
         self.missing: tuple[str, ...] = ()
         # The message that names the missing APIs and the fix, or "" if none was missing.
         self.problem = ""

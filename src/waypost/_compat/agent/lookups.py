@@ -215,7 +215,10 @@ class Refresher:
     """The task that finds outdated entries on each tick, and refreshes a few of them."""
 
     def __init__(self, cache: Cache, session: AgentSession, refresh: Refresh) -> None:
-        """``refresh`` fetches the current response for an entry, and stores it in the cache."""
+        """Set up the refresher.
+
+        ``refresh`` fetches the current response for an entry, and stores it in the cache.
+        """
         self._cache = cache
         self._session = session
         self._refresh = refresh

@@ -138,7 +138,7 @@ class Reconciler:
         self._listing_version = b""
 
     async def run(self) -> None:
-        """After each heartbeat, fetch the listing if it has changed, and reconcile the journal."""
+        """Fetch the listing if it has changed, and reconcile the journal, after each heartbeat."""
         reporter = self._reporter
         link = self._connections.new_link()
         while True:

@@ -118,7 +118,10 @@ class Tunnels:
     def __init__(
         self, address: Address, fingerprint: str, hello: Callable[[], agent_wire.AgentTunnel]
     ) -> None:
-        """``hello`` returns the first frame, whose token changes when the agent renews a login."""
+        """Create the pool.
+
+        ``hello`` returns the first frame, whose token changes when the agent renews a login.
+        """
         self._address = address
         self._fingerprint = fingerprint
         self._hello = hello

@@ -180,7 +180,10 @@ class Call(msgspec.Struct):
         return max(index, topic.index())
 
     async def read_digests(self, table: DigestTable[Any]) -> Revision:
-        """Call ``read`` for a table, and refresh the table before and after the wait."""
+        """Run a blocking query on a table, and return the index for the response.
+
+        The table is refreshed before and after the wait.
+        """
         if self.query.index:
             await table.refresh()
         index = await self.read(table)

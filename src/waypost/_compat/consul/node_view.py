@@ -50,7 +50,10 @@ def known_address(catalog: CatalogReader, server_hosts: Mapping[str, str], name:
 
 
 class NodesView:
-    """Caches its results and never invalidates them, so create a new view for each request."""
+    """Renders nodes in Consul's JSON format.
+
+    Results are cached and never invalidated, so create a new view for each request.
+    """
 
     __slots__ = ("_catalog", "_rendered", "datacenter", "servers")
 

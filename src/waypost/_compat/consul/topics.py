@@ -37,7 +37,11 @@ class Table:
     is_slow = False
 
     def __init__(self, reads: ReadView, others: Callable[[], Revision]) -> None:
-        """``others`` returns the latest revision of any other data that the query reads."""
+        """Create the topic.
+
+        ``others`` returns the latest revision of any other data that the query reads, such as
+        nodes.
+        """
         self._reads = reads
         self._others = others
         # The index at which the waiting queries were last woken.

@@ -184,7 +184,10 @@ def dirty_ms_of(record: Record) -> int:
 def info_of_record(
     record: Record, *, status: Status, override: Status, ttl_ms: int
 ) -> InstanceInfo:
-    """``ttl_ms`` is the instance's lease duration, or 0 if the instance has no lease."""
+    """Convert a Waypost record to a Eureka instance.
+
+    ``ttl_ms`` is the instance's lease duration, or 0 if the instance has no lease.
+    """
     instance = record.instance
     duration_s = min((ttl_ms + 999) // 1000, _INT_MAX)  # Round up to whole seconds.
     is_from_other_api = _HOST not in instance.meta

@@ -403,7 +403,10 @@ class ConnectedClient(GrpcConnection):
     async def _listen(
         self, request: payloads.ConfigBatchListenRequest, principal: Principal | None
     ) -> list[dict[str, str]]:
-        """Add or remove subscriptions. Return the configurations whose MD5 is not the client's."""
+        """Add or remove subscriptions to configurations.
+
+        Return those whose MD5 hash differs from the one that the client sent.
+        """
         changed: list[dict[str, str]] = []
         reads = self._clients.registry.view(principal)
         async for config in cooperatively(request.config_listen_contexts or ()):

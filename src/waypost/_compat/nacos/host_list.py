@@ -63,7 +63,11 @@ class CacheBudget:
                 self._total -= self._sizes.pop(hosts)
 
     def record_size(self, hosts: HostList, size: int) -> None:
-        """Record a list's size in bytes, and clear the least recently updated ones to make room."""
+        """Record a host list's size in bytes.
+
+        If the total exceeds ``CACHE_BYTES_MAX``, clear other lists, starting with the least
+        recently updated.
+        """
         self._total += size - self._sizes.pop(hosts, 0)
         while self._sizes and self._total > CACHE_BYTES_MAX:
             oldest, freed = self._sizes.popitem(last=False)

@@ -67,7 +67,10 @@ class Backend(ABC):
 
     @abstractmethod
     def stored(self, copy: BackendEntry) -> BackendEntry | None:
-        """See ``reconciler.BackendView.stored``."""
+        """Return the entry that the registry would report after ``copy`` is written to it.
+
+        See ``reconciler.BackendView.stored`` for details.
+        """
 
     @abstractmethod
     async def write(self, steps: Sequence[SyncStep]) -> list[str]:

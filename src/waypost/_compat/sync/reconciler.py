@@ -69,8 +69,9 @@ class Spellings:
     ) -> str:
         """Choose and remember the spelling of a service. Return "" if no spelling is known.
 
-        The instances that are registered directly in the target decide, which are among ``others``.
-        If there are none, the remembered spelling stays. Without one, the ``copies`` decide.
+        ``copies`` are the service's entries in the target that this sync has written, and
+        ``others`` are the rest. The instances that are registered directly in the target decide. If
+        there are none, the remembered spelling stays, and without one, the copies decide.
         """
         if name in self._former:
             self._current[name] = self._former.pop(name)

@@ -81,7 +81,7 @@ class DirtyNames:
         del self._names[name]
 
     def refill(self) -> None:
-        """If no name is left, reset ``extra_size`` and add the next batch of the backlog."""
+        """Reset ``extra_size`` and add the next batch of the backlog, if no name is left."""
         if not self._names:
             self._extra_size = 0
             self.add_all(islice(self._backlog, NAMES_AT_ONCE))

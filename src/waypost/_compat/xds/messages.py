@@ -26,7 +26,10 @@ DELTA_RESPONSE: Final = "envoy.service.discovery.v3.DeltaDiscoveryResponse"
 
 
 def decode_sotw(data: bytes) -> tuple[SotwRequest, str]:
-    """Return a request, and the client's name, which may be "" after a stream's first request."""
+    """Decode a request, and return it with the client's name.
+
+    The name may be "", because a client only has to send it in the first request of a stream.
+    """
     message = parse(SOTW_REQUEST, data)
     validate_count(len(message.resource_names))
     request = SotwRequest(

@@ -205,7 +205,10 @@ class ResourceCache:
         catalog: Callable[[], CatalogReader],
         missing_sites: Callable[[ServiceName], Collection[str]] = lambda _: (),
     ) -> None:
-        """``missing_sites`` returns the remote sites of a service that are not copied yet."""
+        """Create the cache.
+
+        ``missing_sites`` returns the remote sites of a service that are not copied yet.
+        """
         self._missing_sites = missing_sites
         self._catalog = catalog
         self._cache: dict[ServiceName, dict[_CacheKey, Resource]] = {}

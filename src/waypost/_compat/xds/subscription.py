@@ -344,7 +344,7 @@ class Subscription[Sent]:
     # Looking up the resources that may have changed
 
     def touch(self, services: Collection[ServiceName], namespace: str) -> bool:
-        """Mark the resources of the changed services as dirty. Return True if any is new."""
+        """Mark the changed services' resources as dirty. Return True if any was not dirty yet."""
         # Any change may be the first copy of a remote site, so recheck the names that ``withholds``
         # has held back.
         changed = list(self._inherited)

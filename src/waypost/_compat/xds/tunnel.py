@@ -123,7 +123,7 @@ class TunneledCall:
     def __init__(
         self, tunnel: Tunnel, token: str, connection: ClientInfo, agent: ForwardingAgent
     ) -> None:
-        """``connection`` describes the agent's connection to this node."""
+        """Create the context. ``connection`` describes the agent's connection to this node."""
         self.agent = agent
         self.address = connection.address
         self.is_exposed = connection.is_exposed
@@ -186,7 +186,10 @@ class TunnelProtocol(QuietStreamProtocol):
         agent: ForwardingAgent,
         tasks: set[asyncio.Task[None]],
     ) -> None:
-        """``handle`` serves a method. ``tasks`` contains the handler's task while that runs."""
+        """Set up the tunnel.
+
+        ``handle`` serves a method. ``tasks`` contains the handler's task while that runs.
+        """
         super().__init__(asyncio.StreamReader(), self._connected)
         self._handle = handle
         self._tracker = tracker

@@ -31,7 +31,7 @@ class ElectionTimeout:
     __slots__ = ("_election", "_period_end", "_planned", "_previous_worst", "_worst", "limit")
 
     def __init__(self, election: Ns, planned: Ns = 0) -> None:
-        """``election`` is the configured timeout.
+        """Start with the configured timeout, ``election``.
 
         ``planned`` is the part of each gap between messages that is expected, and is therefore not
         counted as a pause. Otherwise, a long heartbeat interval alone would delay failover.

@@ -70,7 +70,10 @@ class ExternalRequests:
     """The requests of one member, and the results that its core has not collected yet."""
 
     def __init__(self, me: Nid, log: Log, first: Index, settings: Settings) -> None:
-        """``log`` is the local copy of the log, and ``first`` is the index of the opening entry."""
+        """Start without requests.
+
+        ``log`` is the local copy of the log, and ``first`` is the index of the opening entry.
+        """
         self._me = me
         self._log = log
         self._first = first

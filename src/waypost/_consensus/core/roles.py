@@ -131,7 +131,10 @@ class ElectionTimer:
         self.at = min(self.at, self._state.now + self._wait_for_turn(ended_leader))
 
     def _wait_for_turn(self, leader: Nid) -> Ns:
-        """To avoid split votes, the followers take turns in the order of their node ids."""
+        """Return how long this follower waits before it runs for leader.
+
+        To avoid split votes, the followers take turns in the order of their node ids.
+        """
         state = self._state
         earlier_candidates = [nid for nid in state.peers if nid < state.me and nid != leader]
         turn = len(earlier_candidates) + state.random() / 2
@@ -404,7 +407,7 @@ class Roles(ABC):
         return None
 
     def _count_promises(self) -> None:
-        """If a quorum has promised, go from pre-vote to election, or from election to leading."""
+        """Go from pre-vote to election, or from election to leading, if a quorum has promised."""
         campaign = self._campaign
         state = self._state
         assert campaign is not None

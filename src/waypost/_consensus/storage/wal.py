@@ -47,7 +47,7 @@ def random_id() -> int:
 
 class Wal:
     def __init__(self, segments: Segments, recovered: RecoveredDirectory) -> None:
-        """Use ``Wal.open`` to create an instance."""
+        """Initialize the log from recovered state. Use ``Wal.open`` to create an instance."""
         log = recovered.log
 
         # Warnings from recovery. The caller should write them to the server log.

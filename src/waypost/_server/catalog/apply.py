@@ -59,7 +59,10 @@ def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
 
 
 def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
-    """Every log entry passes here, so each optional step is skipped if its table is empty."""
+    """Advance the time, run the writes, and then review their effects.
+
+    Every log entry passes here, so each optional step is skipped if its table is empty.
+    """
     catalog.revision = index
     before_ms = catalog.now_ms
     wall_before_ms = catalog.wall_ms

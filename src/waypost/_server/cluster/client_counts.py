@@ -69,7 +69,7 @@ LOST_NS: Final = 15 * 60 * 1_000_000_000
 
 class ClientRebalance:
     def __init__(self, random: Callable[[], float]) -> None:
-        """``random`` must return numbers in [0, 1)."""
+        """Set up the rebalancing. ``random`` must return numbers in [0, 1)."""
         self._random = random
 
         # The client count of each peer and the time of its report, by address.

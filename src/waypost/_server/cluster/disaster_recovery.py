@@ -55,7 +55,7 @@ class Survivor(msgspec.Struct, frozen=True):
 
 
 class Recovery(msgspec.Struct, frozen=True):
-    """A plan, which ``force`` carries out."""
+    """A plan with the cluster's new membership and its directories. ``force`` carries it out."""
 
     survivors: list[Survivor]
     epoch: Epoch

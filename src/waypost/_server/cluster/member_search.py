@@ -47,7 +47,7 @@ class MemberSearch:
         stored: dict[int, str],
         on_found: Callable[[], None],
     ) -> None:
-        """``stored`` has addresses for members that have none in the log."""
+        """Create the search. ``stored`` has addresses for members that have none in the log."""
         self._engine = engine
         self._peers = peers
         self._stored = stored

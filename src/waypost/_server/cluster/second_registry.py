@@ -91,7 +91,7 @@ class ClaimGuard:
     def __init__(
         self, identity: DirectoryIdentity, disk: Disk, data_dir: str, *, is_new: bool
     ) -> None:
-        """``is_new`` is True if this process created the data directory."""
+        """Create the guard. ``is_new`` is True if this process created the data directory."""
         self._identity = identity
         self._disk = disk
         self._data_dir = data_dir

@@ -261,7 +261,10 @@ class ClusterSecurity:
             ) from None
 
     async def _handle_stage(self, src: int, body: bytes) -> bytes:
-        """Stage the secret that a peer's ``_call_stage`` sends, if any, and answer that call."""
+        """Stage the secret that a peer sends, if any, and report whether this node has it.
+
+        The request is ``[fingerprint, text]``. An empty text only asks about the fingerprint.
+        """
         fingerprint, text = _decode_texts(body)
         # Catch up with the log before staging the secret. Applying an earlier secret change
         # discards all staged secrets, so the new secret would otherwise be lost.

@@ -127,7 +127,7 @@ class SiteLink:
     """
 
     def __init__(self, name: str, address: str, why_duplicate: Callable[[Site, str], str]) -> None:
-        """``why_duplicate`` returns an error message for a cluster id in use."""
+        """Create the link. ``why_duplicate`` returns an error message for a cluster id in use."""
         registry = parse_connection_string(address)
         self.site = Site(name, ",".join(map(str, registry.addresses)), self._catch_up)
 
@@ -374,7 +374,10 @@ class SiteLink:
 
 class SiteLinks:
     def __init__(self, addresses: Mapping[str, str]) -> None:
-        """``addresses`` has the connection string of each remote site, by name."""
+        """Create a link for each remote site.
+
+        ``addresses`` has the connection string of each site, by name.
+        """
         self._own_cluster = ""
         self._links = [
             SiteLink(name, address, self._why_duplicate) for name, address in addresses.items()

@@ -99,7 +99,7 @@ class SnapshotSender:
         on_damaged: Callable[[str], None],
         name_of: Callable[[int], str],
     ) -> None:
-        """``on_damaged`` receives the reason if the snapshot cannot be read."""
+        """Create a sender. ``on_damaged`` receives the reason if the snapshot cannot be read."""
         self._name_of = name_of
         self._store = store
         self._send = send

@@ -278,6 +278,7 @@ def _start_node(
     node.start(
         engine,
         parts.peers,
+        # ``bootstraps_secured`` means that the registry was created to be secured from the start.
         waits_until_secured=config.must_be_secured or identity.bootstraps_secured,
         bootstraps_secured=identity.bootstraps_secured,
     )

@@ -57,7 +57,10 @@ class MemberEngine:
         time_of_member: MemberTime,
         external_logs: ExternalLogs | None = None,
     ) -> None:
-        """``applied`` is the index of the snapshot that ``sink`` has loaded, or 0 if none."""
+        """Create the engine.
+
+        ``applied`` is the index of the snapshot that ``sink`` has loaded, or 0 if none.
+        """
         self._member = member
         self._me = me
         self._name = name

@@ -307,7 +307,11 @@ class MemberRunner:
         )
 
     def settled(self) -> None:
-        """End a driver run, which lets the node append its next batch."""
+        """Handle the end of a driver run.
+
+        This lets the node append its next batch, resets the timer, and starts a snapshot if one is
+        due.
+        """
         if self._trace.traced_write is not None:
             self._trace.progressed(self._trace.traced_write, self._member.status)
         self._sink.settled()

@@ -112,7 +112,7 @@ class OwnSnapshots:
         disk: DiskThread | None,
         run: Callable[[], None],
     ) -> None:
-        """``run`` runs the driver's pending work."""
+        """Set up the snapshots. The ``run`` callback runs the driver's pending work."""
         self._driver = driver
         self._sink = sink
         self._storage = storage

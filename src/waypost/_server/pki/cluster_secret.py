@@ -27,7 +27,11 @@ class ClusterSecret:
     """A cluster secret. All nodes with the same secret derive the same keys."""
 
     def __init__(self, text: str) -> None:
-        """Raise ``Invalid``, without the text, if the secret is truncated or easy to guess."""
+        """Validate the secret and derive its keys.
+
+        Raise ``Invalid`` if it is truncated or easy to guess. The message never contains the
+        secret.
+        """
         _validate(text)
         self.text = text
 
@@ -68,7 +72,10 @@ def generate_invite() -> str:
 
 
 def read_cluster_secret(file: str | Path) -> ClusterSecret:
-    """Raise ``Invalid`` if the file cannot be read, or its secret is truncated or easy to guess."""
+    """Load a cluster secret from a file.
+
+    Raise ``Invalid`` if the file cannot be read, or the secret is truncated or easy to guess.
+    """
     try:
         return ClusterSecret(read_user_file(file).strip())
     except OSError as error:

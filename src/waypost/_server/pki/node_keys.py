@@ -62,7 +62,10 @@ class NodeContexts:
     """
 
     def __init__(self, name: str, own_key: Callable[[], ec.EllipticCurvePrivateKey]) -> None:
-        """``own_key`` returns the node's private key. It is called only once a secret exists."""
+        """Set up the contexts.
+
+        ``own_key`` returns the node's private key. It is called only once a secret exists.
+        """
         self._name = name
         self._own_key = own_key
 

@@ -86,7 +86,7 @@ class SignedByRegistry:
     """
 
     def __init__(self, keys: NodeKeys, names: Callable[[], Collection[str]]) -> None:
-        """``names`` returns the node's host names and addresses."""
+        """Create the issuer. ``names`` returns the node's host names and addresses."""
         self._keys = keys
         self._names = names
 

@@ -98,7 +98,7 @@ class Collector:
     """Collects the garbage of the running event loop."""
 
     def __init__(self, connections: Callable[[], int]) -> None:
-        """``connections`` returns the number of open connections."""
+        """Create the collector. ``connections`` returns the number of open connections."""
         self._connections = connections
         # The number of open connections at each recent check of the heap.
         self._connection_counts = deque[int](maxlen=_PEAK_CHECKS)

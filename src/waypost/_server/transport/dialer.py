@@ -45,7 +45,10 @@ class Dialer:
     def __init__(
         self, policy: AllowedAddresses | None = None, own_names: Collection[str] = ()
     ) -> None:
-        """``own_names`` are further lowercase names of this machine that do not depend on DNS."""
+        """Create the dialer.
+
+        ``own_names`` are further lowercase names of this machine that do not depend on DNS.
+        """
         self._own_names = own_names
         self.policy = policy or AllowedAddresses()
         self._names = HostNames(ttl_s=NAME_TTL_S, forgets_deleted=True, policy=LookupShares())

@@ -18,8 +18,8 @@ from waypost._base.os.open_files import files_max
 
 log = logging.getLogger("waypost.server")
 
-# The divisor that determines how many file descriptors are reserved. Clients cannot use one eighth
-# of the descriptors, which leaves room for log files, peer connections and health probes.
+# One eighth of the file descriptors is reserved for log files, peer connections and health probes.
+# Clients may use the rest.
 RESERVE_SHARE: Final = 8
 
 # The minimum time between warnings, so that a flood of rejected clients does not flood the log.

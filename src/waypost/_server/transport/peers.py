@@ -38,8 +38,8 @@ WANTS: Final = "wants"  # The `field` of the error for a connection meant for an
 _REFUSALS_MAX: Final = 16
 
 # The interval between pings on an idle connection. It is much shorter than `DEAD_S`, so a few
-# delayed pings do not cause a disconnect. It is no shorter than that of the health reports, which
-# therefore make pings unnecessary.
+# delayed pings do not cause a disconnect. Health reports are sent at least this often
+# (`peer_health.REPORT_EVERY_S`), so a connection that carries them needs no pings.
 PING_S: Final = 0.5
 
 # How long a peer may be silent before its incoming and outgoing connections are reset. This

@@ -212,7 +212,7 @@ class _CloneManager:
     """
 
     def __init__(self, program_pool: Any, destination: Destination, urlopen: Any) -> None:
-        """``urlopen`` is the method of the program's pool without the patch."""
+        """Create the manager. ``urlopen`` is the method of the program's pool without the patch."""
         self.destination = destination
         self.host_header = destination.authority if destination.is_renamed else ""
 

@@ -246,7 +246,10 @@ class AcceptedPrograms:
         systemctl("start", self._units_with_targets(versions))
 
     def try_start(self, names: Collection[str]) -> list[str]:
-        """Start the undamaged programs among ``names``, and return those with a stopped unit."""
+        """Start the undamaged programs among ``names``, and ignore failures.
+
+        Return the programs that had a stopped unit before this call.
+        """
         versions = self.undamaged_versions(names)
         booted = {name: self._files.booted_units(name, versions[name]) for name in versions}
         states = states_of(chain.from_iterable(booted.values()))

@@ -172,7 +172,7 @@ class Channel:
         return message
 
     def expect[M: Message](self, kind: type[M]) -> M:
-        """Like ``receive``, for a message of one kind."""
+        """Return the next message, and raise if it is not of this kind. See ``receive``."""
         message = self.receive()
         if not isinstance(message, kind):
             raise self.connection.garbled()

@@ -110,8 +110,8 @@ class CallChecks:
     ) -> Waiting[None]:
         """Wait for the calls of a version that has become healthy, and raise ``Failed`` if due.
 
-        ``machine`` has just started the version, and the first machine did so at ``started_s``.
-        ``before`` is the result of ``before_stop``.
+        ``machine`` has just started the version. ``started_s`` is the time at which the first
+        machine started it, and ``before`` is the result of ``before_stop``.
         """
         version = step.versions[machine]
         if step.old_versions == {version}:

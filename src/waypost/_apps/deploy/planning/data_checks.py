@@ -33,7 +33,8 @@ def data_problems(
 ) -> Iterator[str]:
     """Yield a sentence for each way in which a program would not keep its data folder.
 
-    It has data on the machines ``before`` now, and would have data on the machines ``after``.
+    ``before`` lists the machines on which it has data now, and ``after`` those on which it would
+    have data.
     """
     if before and before != after:
         change = _change_of(before, after, is_removed=is_removed)

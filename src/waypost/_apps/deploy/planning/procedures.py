@@ -50,7 +50,8 @@ class Releaser:
         done: The steps whose new version at least one machine has accepted.
         suspended: The programs that were stopped on the machines that they leave.
         removed: The programs whose removal from those machines has begun.
-        restarts: The sentences that say why the deploy has started a program's old version.
+        restarts: The programs whose installed version this deploy has started again. Each name maps
+            to the reasons, as sentences for the report.
     """
 
     def __init__(self, context: DeployContext) -> None:
@@ -124,7 +125,10 @@ class Releaser:
                 yield from self._await_drain(program, machines)
 
     def await_left_out_machines(self, names: Collection[str]) -> Waiting[list[str]]:
-        """Wait for some programs to stop on the absent machines. Return those that time out."""
+        """Wait for some programs to stop on the machines that the deploy leaves out.
+
+        Return the machines on which any of them still runs after the timeout.
+        """
         deadline_s = self._clock.now() + self._timeout_s
 
         while late := self._still_running(names):

@@ -256,7 +256,7 @@ class Receiver(Machine):
         build.delete_cache(self._root, self._source)
 
     def close(self) -> None:
-        """Also end a build."""
+        """Stop any build, and then close."""
         try:
             self.stop_build()
         finally:

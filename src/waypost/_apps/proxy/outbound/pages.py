@@ -54,7 +54,7 @@ from waypost._client.consumer.service import LiveService, StartedCall
 
 COOKIE_PREFIX: Final = b"waypost-"
 
-# The length of a page load's random id, which is enough to prevent collisions.
+# The number of random bytes in a page load's id. Eight are enough to prevent collisions.
 _LOAD_ID_BYTES: Final = 8
 
 _LOAD_ID_CHARS: Final = 2 * _LOAD_ID_BYTES
@@ -321,7 +321,7 @@ class PageRequest:
         if self._is_action and self.version is not None:
             self.version = own_pages.version_for_action(request, self.version, versions)
 
-        # The number of redirects in a row if the response is another one.
+        # If the response is a redirect, this is its position in the chain of redirects, from 1.
         self._next_redirect = 1 if self._load is None else self._load.redirects + 1
 
         if versions:

@@ -301,6 +301,7 @@ class Http2Connection(BatchedConnection):
         super().__init__(open_connections)
         self.http2 = ngh2.Connection(role, _CONFIGURATION)
         self.streams: dict[int, Http2Stream] = {}
+        # The next three dicts are ordered sets. `changed` has the streams to deliver.
         self.changed: dict[Http2Stream, None] = {}
         self.full_streams: dict[Http2Stream, None] = {}
         self.recheck_after_write: dict[Http2Stream, None] = {}

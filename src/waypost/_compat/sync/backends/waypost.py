@@ -239,7 +239,10 @@ class WaypostBackend(Backend):
             watch.cancel()
 
     async def _confirm_freshness(self) -> None:
-        """Raise if the node has no quorum, as its stale data could revert the target's changes."""
+        """Raise an error if the connected node has no quorum.
+
+        Its data may then be stale, and syncing from it could revert newer changes in the target.
+        """
         # A linearizable read fails without a quorum, and its result is ignored. It asks for
         # starting instances, because a query for usable ones can also fail while a remote site is
         # disconnected.

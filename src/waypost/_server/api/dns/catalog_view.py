@@ -48,7 +48,10 @@ class DottedNames:
     """
 
     def __init__(self, names: Callable[[], Iterable[str]], revision: Callable[[], int]) -> None:
-        """``names`` returns all names. They can only change together with ``revision``."""
+        """Set up the index.
+
+        ``names`` returns all names. They can only change together with ``revision``.
+        """
         self._names = names
         self._revision = revision
         self._built_at_revision: int | None = None
@@ -194,7 +197,10 @@ class CatalogView:
         return bool(names) and all(map(all_sites.awaits_providers, names))
 
     def service_revision(self, name: str) -> int | None:
-        """For the built-in service, also update ``_own_revision`` if the members have changed."""
+        """Return a service's revision.
+
+        For the built-in service, first update ``_own_revision`` if the members have changed.
+        """
         if name == OWN_SERVICE:
             members = self._members()
             if members != self._own_members:

@@ -33,7 +33,7 @@ class LargeQueries:
     """The queries that wait for their reply."""
 
     def __init__(self, replies: Replies, tasks: set[asyncio.Task[None]]) -> None:
-        """``tasks`` contains the task that builds the replies while it runs."""
+        """Create the queue. ``tasks`` contains the task that builds the replies while it runs."""
         self._replies = replies
         self._tasks = tasks
         self._waiting: dict[Hashable, list[tuple[LargeQuery, Deliver]]] = {}

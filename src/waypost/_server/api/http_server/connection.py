@@ -86,7 +86,11 @@ class HttpConnection(asyncio.Protocol):
         operator: Principal | None = None,
         agent: ForwardingAgent | None = None,
     ) -> None:
-        """All requests run as ``operator``, or come from the machine of ``agent``, if set."""
+        """Create a connection.
+
+        If ``operator`` is set, all requests run as that principal. If ``agent`` is set, all
+        requests come from that agent's machine.
+        """
         self._connections = connections
         self._scheme = "https" if is_tls else "http"
         self._dispatcher = connections.dispatcher

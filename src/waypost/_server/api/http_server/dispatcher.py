@@ -134,7 +134,9 @@ class ApiDispatcher:
         hosts: Hosts,
         proxies: Proxies | None = None,
     ) -> None:
-        """``mounted`` maps the first path segment to an API, and ``main`` serves all other paths.
+        """Create a dispatcher.
+
+        ``mounted`` maps the first path segment to an API, and ``main`` serves all other paths.
 
         Requests without a token are rejected unless ``hosts`` allows their Host header.
         """

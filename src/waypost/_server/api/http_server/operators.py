@@ -41,7 +41,10 @@ class OperatorServer:
         self.link_name = ""
 
     async def start(self, data_dir: str, *, is_default: bool) -> None:
-        """Listen on the socket. With ``is_default``, also create the link that commands follow."""
+        """Listen on the operator socket in ``data_dir``.
+
+        With ``is_default``, also create a link to it, so that commands use this node by default.
+        """
         self._files = [Path(data_dir) / SOCKET_FILE]
         self._server = await asyncio.get_running_loop().create_unix_server(
             lambda: _FirstBytes(self), sock=bind_socket(data_dir)

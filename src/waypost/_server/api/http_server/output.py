@@ -30,7 +30,10 @@ class Output:
     )  # fmt: skip
 
     def __init__(self, on_full: Callable[[], None], *, is_tls: bool) -> None:
-        """``on_full`` is called after each write that leaves the write buffer full."""
+        """Set up the output.
+
+        ``on_full`` is called after each write that leaves the write buffer full.
+        """
         self._on_full: Callable[[], None] | None = on_full
         self._is_tls = is_tls
         self._scheduler = scheduler()

@@ -78,7 +78,7 @@ class Router[RouteT: AnyRoute]:
     def __init__(
         self, routes: Iterable[RouteT], patterns: Mapping[str, str] = frozendict()
     ) -> None:
-        """``patterns`` maps parameter names to expressions without groups."""
+        """Create a router. ``patterns`` maps parameter names to expressions without groups."""
         self.resources: dict[str, PathRoutes[RouteT]] = {}
         for route in routes:
             resource = self.resources.setdefault(route.path, PathRoutes(route.path))

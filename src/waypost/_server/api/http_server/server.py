@@ -54,7 +54,10 @@ class HttpServer:
         port: int,
         suits: Callable[[int], bool] | None = None,
     ) -> None:
-        """If ``port`` is 0, the server picks a free port for which ``suits(port)`` is True."""
+        """Create a server.
+
+        If ``port`` is 0, the server picks a free port for which ``suits(port)`` is True.
+        """
         self._suits = suits
         self.dispatcher = dispatcher
         self.connections = HttpConnections(dispatcher, files)

@@ -250,5 +250,8 @@ class _Detaching(msgspec.Struct, eq=False):
         self.handler.completed(request_id, revision, outcomes)
 
     def failed(self, request_id: int, error: WaypostError) -> None:
-        """Report the failure. The session stays attached to the connection."""
+        """Report that the DETACH has failed, or that its outcome is unknown.
+
+        The session stays attached to the connection.
+        """
         self.handler.failed(request_id, error)

@@ -469,10 +469,10 @@ def refusal_of_duplicate(
 
 
 def last_admin(table: IdentityTable, old: Collection[str], new: Iterable[Identity] = ()) -> str:
-    """Return an admin whose loss would leave an enforced registry without a lasting one, or "".
+    """Return the name of an admin that a change must not remove, or "" if the change is safe.
 
-    The change removes the identities named in ``old``, and adds those in ``new``. A lasting admin
-    has a token that never expires.
+    The change removes the identities named in ``old``, and adds those in ``new``. An enforced
+    registry must keep a lasting admin, which is one with a token that never expires.
     """
     if not table.is_enforced or any(map(is_lasting_admin, new)):
         return ""

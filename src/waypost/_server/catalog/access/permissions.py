@@ -230,7 +230,10 @@ def _may_use_session(identity: Identity, session: str) -> bool:
 
 
 def _may_end_session(identity: Identity, command: Detach) -> bool:
-    """Return True if the identity may use the session, or remove the instance of a lease."""
+    """Return True if the identity may end the session.
+
+    An identity that may remove an instance may also end that instance's lease session.
+    """
     service = service_of_lease(command.session)
     if service:
         return may_change(identity.grants, service)

@@ -3,9 +3,9 @@
 A *shared* token may have been given to several logins of one workload, and an *unshared* token
 belongs to a single login.
 
-All rules together have a limited number of identities and tokens. A rule has used up its share once
-it holds as many as are still free, which ``fair_room`` computes. For example, one rule can take 500
-of 1,000 identities, and a second rule can then take 250.
+All rules together have a limited number of identities and tokens. A rule may take another one only
+while it holds fewer than remain free (see ``fair_room``). For example, one rule can take 500 of
+1,000 identities, and a second rule can then take 250.
 """
 
 from typing import Final

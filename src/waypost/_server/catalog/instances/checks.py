@@ -429,7 +429,10 @@ def _mark_rechecked(catalog: Catalog, name: ServiceName) -> None:
 
 
 def _without_checks(record: Record) -> CheckedInstance:
-    """Build the entry of an instance that has had no checks, so its health is the declared one."""
+    """Build the check table's entry for an instance that has had no checks until now.
+
+    The record's current health becomes the instance's declared health.
+    """
     return CheckedInstance(record.health, record.why, ())
 
 

@@ -384,7 +384,11 @@ class EtcdLogs:
     """The etcd implementation of ``ExternalLogs``."""
 
     def __init__(self, me: Participant, access: EtcdSettings, core_settings: Settings) -> None:
-        """``access`` has this node's etcd credentials, and may lack the endpoints."""
+        """Store this node's etcd options.
+
+        If ``access`` has no endpoints, the endpoints and the key prefix come from the epoch's
+        settings.
+        """
 
         # The etcd connection for the current epoch, or None if the epoch does not use etcd.
         self.present: EtcdEpoch | None = None
@@ -505,7 +509,10 @@ class EtcdLogs:
             task.add_done_callback(self._finishing.discard)
 
     async def _finish(self, ended: EtcdEpoch) -> None:
-        """Disconnect from an epoch. The next epoch's first leader also deletes its data."""
+        """Disconnect from an epoch that has ended.
+
+        If this node is the first leader of the next epoch, also delete the old epoch's data.
+        """
         engine = self._engine
         number = ended.epoch.number
         assert engine is not None

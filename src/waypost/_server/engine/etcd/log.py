@@ -287,7 +287,11 @@ class EtcdLog:
         kind: int = KIND_BATCH,
         guard: tuple[bytes, int] | None = None,
     ) -> None:
-        """Propose a log entry. ``guard`` is a key, and the creation revision that it must have."""
+        """Propose a log entry.
+
+        ``guard`` is an optional pair of an etcd key and a revision. The entry is then appended only
+        if that key exists and was created at that revision.
+        """
         if self._failure is not None:
             self._receiver.refused(request_id, self._failure)
         elif self.is_sealed:
@@ -513,7 +517,7 @@ class EtcdLog:
             await self.writer.probe()
 
     async def _keep_pinging(self) -> None:
-        """While this node's data is stale, keep checking whether etcd still has a leader."""
+        """Keep checking whether etcd still has a leader, while this node's data is stale."""
         while True:
             await asyncio.sleep(_PING_S)
             now_ns = self._clock()

@@ -55,7 +55,7 @@ class NodeLeases:
         clock: Callable[[], int],
         on_change: Callable[[], None],
     ) -> None:
-        """``on_change`` is called whenever a node joins or leaves."""
+        """Set up the tracker. ``on_change`` is called whenever a node joins or leaves."""
         self._client = client
         self._keys = keys
         self._node = node

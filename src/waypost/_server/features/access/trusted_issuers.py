@@ -427,7 +427,7 @@ class TrustedIssuers:
         return self._issuers[key_location]
 
     def _tick(self) -> None:
-        """Once a second, drop the unused issuers, and refresh the keys that have waited longest."""
+        """Drop the unused issuers, and refresh the keys that have waited longest, once a second."""
         rules = self._node.catalog.identities.rules.values()
         if rules and not self._begin_import().done():
             return

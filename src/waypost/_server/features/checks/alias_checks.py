@@ -73,7 +73,10 @@ class AliasChecks:
     def __init__(
         self, node: Node, evaluate: Callable[[RosterEntry], None], tasks: set[asyncio.Task[None]]
     ) -> None:
-        """``evaluate`` reports a check's result if it is new. The runner cancels ``tasks``."""
+        """Set up the alias checks.
+
+        ``evaluate`` reports a check's result if it is new. The runner cancels ``tasks``.
+        """
         self._node = node
         self._evaluate = evaluate
         self._tasks = tasks

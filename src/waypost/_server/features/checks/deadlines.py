@@ -144,7 +144,7 @@ class Reaper:
     """
 
     def __init__(self, node: Node, results: Results, lacks_member: Callable[[], bool]) -> None:
-        """``lacks_member`` returns True while a cluster member is down."""
+        """Create the reaper. ``lacks_member`` returns True while a cluster member is down."""
         self._node = node
         self._results = results
         self._lacks_member = lacks_member

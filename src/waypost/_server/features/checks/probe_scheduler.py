@@ -86,7 +86,10 @@ class ProbeScheduler:
         tasks: set[asyncio.Task[None]],
         is_held: Callable[[], bool],
     ) -> None:
-        """The runner cancels ``tasks``. ``is_held`` is True while no results may be written."""
+        """Create the scheduler.
+
+        The runner cancels ``tasks``. ``is_held`` is True while no results may be written.
+        """
         self._node = node
         self._members = members
         self._prober = prober

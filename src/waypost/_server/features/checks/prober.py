@@ -61,7 +61,7 @@ class PeerProbes:
     """Requests probes from other members, and runs the probes that they request."""
 
     def __init__(self, node: Node, probes: Probes, files: int) -> None:
-        """``files`` is the open-file limit of the process."""
+        """Set up the probes. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
         # The number of further probes that may start for other members. Each needs a socket.

@@ -201,8 +201,9 @@ class BackgroundTests:
     def add(self, instance: Instance, seen_as: Callable[[], str], account: str = "") -> None:
         """Queue a test of an instance's new address, unless the queue is full.
 
-        If a test of the instance is still queued, the new address takes its place. ``account`` is
-        the one whose share of the connections the test uses, or "" for no share.
+        If a test of the instance is still queued, the new address takes its place. ``seen_as``
+        returns the address of the client that registered the instance. The test uses the share of
+        the connections that belongs to ``account``, or no share if that is "".
         """
         key = instance.service, instance.id
         test = self._latest.pop(key, None)

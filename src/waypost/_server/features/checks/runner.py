@@ -66,7 +66,9 @@ class CheckRunner:
         slots: tuple[int, int] = (SLOTS, SLOW_SLOTS),
         files: int = 1 << 20,
     ) -> None:
-        """``files`` is the open-file limit of the process.
+        """Create the runner.
+
+        ``files`` is the open-file limit of the process.
 
         ``slots`` has the two limits on concurrent probes: the regular one, and the one for checks
         that time out.

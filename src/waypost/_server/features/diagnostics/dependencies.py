@@ -56,7 +56,10 @@ class Dependencies:
         services: ServiceList,
         protection_of: Callable[[str], Awaitable[Protection | None]],
     ) -> None:
-        """``protection_of`` returns a service's mutual TLS state, if it has one."""
+        """Store the sources.
+
+        ``protection_of`` returns a service's mutual TLS state, if it has one.
+        """
         self._registry = registry
         self._reports = reports
         self._traffic = traffic

@@ -81,7 +81,7 @@ class NodeReports:
         disk: DiskSpace,
         backup_schedule: Callable[[], BackupSchedule] | None,
     ) -> None:
-        """``backup_schedule`` is None if the node saves no backups."""
+        """Set up the reports. ``backup_schedule`` is None if the node saves no backups."""
         self._node = node
         self._disk = disk
         self._backup_schedule = backup_schedule

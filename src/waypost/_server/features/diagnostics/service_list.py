@@ -276,7 +276,10 @@ class ServiceList:
         return matching
 
     async def _has_match(self, name: str, query: Query) -> bool:
-        """Like the search, this ignores the case of tags, zones and metadata, which people type."""
+        """Return True if any instance of a service matches the query.
+
+        Like the search, this ignores the case of tags, zones and metadata, which people type.
+        """
         wanted = _labels_of(query)
         exact = Query(health=query.health, version=query.version)
         rows = await self._node.observers.responses.select_rows(name, exact)

@@ -155,9 +155,9 @@ class AttemptHistory(msgspec.Struct, gc=False):
     def is_failing(self) -> bool:
         """Return True if a large share of the latest attempts has failed.
 
-        For example, ten failures followed by a period with three successes are a repair. If they
-        are followed by only one success, the sample includes the ten failures, and the instance is
-        still failing.
+        The sample is built from the newest period backwards. For example, ten failures followed by
+        a period with three successes are a repair. If they are followed by only one success, the
+        sample includes the ten failures, and the instance is still failing.
         """
         if self._is_repaired():
             return False

@@ -68,7 +68,7 @@ class Sums:
     )  # fmt: skip
 
     def __init__(self, *, is_counter: bool = False) -> None:
-        """A counter grows forever, so its histogram needs double precision."""
+        """Start at zero. A counter grows forever, so its histogram needs double precision."""
         self.requests = 0.0
         self.errors = 0.0
         self.client_errors = 0.0

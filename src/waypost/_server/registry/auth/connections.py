@@ -354,7 +354,10 @@ class ConnectionTracker(Holdings):
         clock: Callable[[], int],
         node: Node | None = None,
     ) -> None:
-        """An agent passes no ``node``. It limits client memory, but does not authenticate."""
+        """Create the tracker.
+
+        An agent passes no ``node``. Its tracker limits client memory, but does not authenticate.
+        """
         super().__init__(limits, files, clock)
         self._node = node
         self.present: set[ClientInfo] = set()

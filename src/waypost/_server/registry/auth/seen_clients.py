@@ -134,7 +134,7 @@ class SeenClients:
     def __init__(
         self, node: Node, present: Iterable[ClientDescription], clock: Callable[[], int]
     ) -> None:
-        """``present`` is a live collection of the open connections."""
+        """Track the clients. ``present`` is a live collection of the open connections."""
         self._node = node
         self._present = present
         self.clock = clock

@@ -55,9 +55,10 @@ class Encodings:
         return value
 
     def get[*Inputs, T](self, key: _Key, encode: Callable[[*Inputs], T], *arguments: *Inputs) -> T:
-        """Like ``call``, for a function that reads more than its arguments.
+        """Return ``encode(*arguments)``, cached under ``key``.
 
-        ``key`` must contain everything that affects the result, including a principal's grants.
+        Unlike with ``call``, the function may read more than its arguments. ``key`` must contain
+        everything that affects the result, including a principal's grants.
         """
         entry = self._young.get(key) or self._revive(key) or self._add(key, encode(*arguments))
         value: T = entry[0]

@@ -42,7 +42,7 @@ class KeyWaits:
         return partial(self._remove_prefix, prefix, remove)
 
     def on_lock_sessions(self, wake: Wake) -> Callable[[], None]:
-        """Call ``wake`` whenever a lock session opens or closes."""
+        """Call ``wake`` whenever a lock session opens or closes. Return an unsubscribe function."""
         return _subscribe(self._by_topic, _LOCK_SESSIONS, wake)
 
     def on_events(self, wake: Wake) -> Callable[[], None]:

@@ -87,7 +87,10 @@ class Lookups:
         sites: dict[str, Site],
         always: Collection[str] = (),
     ) -> None:
-        """The sites in ``always`` are included even if the local site has healthy instances."""
+        """Set up the lookups.
+
+        The sites in ``always`` are included even if the local site has healthy instances.
+        """
         self._local_catalog = local_catalog
         self._own_name = own_name
         self.sites = sites

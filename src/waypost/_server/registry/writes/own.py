@@ -19,7 +19,8 @@ from waypost._server.registry.writes.errors import error_of
 from waypost._server.registry.writes.replica import OutcomeReceiver
 from waypost.errors import Invalid, Rejected, Unavailable, WaypostError
 
-# The operator is the only identity that every catalog accepts. The protocol tells the two apart.
+# A node writes as the operator, which is the only identity that every catalog accepts. The protocol
+# name "cluster" distinguishes the node's own writes from those of a real operator.
 _AS_NODE: Final = ActFor(OPERATOR, 0, "cluster")
 
 

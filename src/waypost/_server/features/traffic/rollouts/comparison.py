@@ -130,7 +130,10 @@ class _OutcomeComparison:
     def __init__(
         self, plan: RolloutPlan, evidence: Mapping[Signal, Evidence], old_is_worse: Evidence
     ) -> None:
-        """``evidence`` gets the results by kind of fault, and ``old_is_worse`` those in favor."""
+        """Start a comparison of outcomes.
+
+        ``evidence`` gets the results by kind of fault, and ``old_is_worse`` those in favor.
+        """
         self._error_allowance = plan.max_error_increase / 100
         self._evidence = evidence
         self._old_is_worse = old_is_worse
@@ -253,7 +256,10 @@ class _LatencyComparison:
     """Collects calls by path with ``add``, and turns them into evidence with ``compare``."""
 
     def __init__(self, plan: RolloutPlan, evidence: Mapping[Signal, Evidence]) -> None:
-        """The results for warm instances go to ``evidence``, and the others to ``cold_calls``."""
+        """Start a comparison of latencies.
+
+        The results for warm instances go to ``evidence``, and the others to ``cold_calls``.
+        """
         self._plan = plan
         self._evidence = evidence
         self._paths: dict[Path, _PathCalls] = {}
@@ -386,7 +392,10 @@ class Comparison:
     """
 
     def __init__(self, plan: RolloutPlan, intervals_min: int) -> None:
-        """``intervals_min`` is the number of report intervals that the proof of a fault needs."""
+        """Start without evidence.
+
+        ``intervals_min`` is the number of report intervals that the proof of a fault needs.
+        """
         self.intervals_min = intervals_min
 
         # The evidence by signal. The signal "cold", for instances that are slow just after their

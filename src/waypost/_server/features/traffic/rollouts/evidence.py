@@ -111,7 +111,10 @@ class Evidence:
     __slots__ = ("_at_interval_start", "_interval", "gain_max", "log_ratios", "peaks")
 
     def __init__(self, intervals_min: int) -> None:
-        """``intervals_min`` is the number of report intervals that a proof needs at least."""
+        """Start without evidence.
+
+        ``intervals_min`` is the number of report intervals that a proof needs at least.
+        """
         # The most that one report interval can add to a log ratio.
         self.gain_max = _GAIN_MAX_BY_INTERVALS[intervals_min]
         self.log_ratios = [0.0] * len(TIMES_WORSE)
