@@ -3,7 +3,7 @@
 A check passes for any program that listens at its target. The rule has three parts:
 
 1. An instance is *down* from its failure until ``START_MS`` after its recovery. A new one that has
-   never passed is down from ``START_MS`` after its registration.
+   never passed is down from ``FIRST_START_MS`` after its registration.
 2. If it has refused connections, and another service of its namespace registers its address while
    it is down, that service is a *taker*, unless it has also been there while the instance was up.
 3. The instance has a *takeover hold* until it registers again, or until the taker leaves.
@@ -19,10 +19,11 @@ removes holds. Times in milliseconds are cluster times.
 import asyncio
 import contextvars
 import logging
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import sha256
+from itertools import zip_longest
 from math import inf
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -56,6 +57,13 @@ log = logging.getLogger("waypost.health_checks")
 
 # The time that a starting program may need between opening its port and registering.
 START_MS: Final = 10_000
+
+# The time that a new program may need between registering and opening its port. Nomad registers its
+# server at once, and its client at the same address 8 s later, after it has looked for a cloud.
+FIRST_START_MS: Final = 20_000
+
+# Nomad adds the checks just after the instance, which is passing until then. That proves nothing.
+_UNCHECKED_MS: Final = 2_000
 
 # How often the holds are reviewed, and failed writes are repeated. A new claim does not wait.
 ROUND_NS: Final = 500_000_000
@@ -281,7 +289,7 @@ def _is_takeover(
     """Return True if an instance was down at a claim, and whenever ``other`` was at its address."""
     own = key_of(record)
     events = yield from _events_at(catalog, record, record.instance.service)
-    events = [event for event in events if event.key == own]
+    events = list(_without_unchecked_passes([event for event in events if event.key == own]))
     events += yield from _events_at(catalog, record, other)
     events.sort(key=attrgetter("revision"))
 
@@ -305,7 +313,7 @@ def _is_takeover(
             has_passed = False
         elif event.health not in ("passing", "warning"):
             up_from_ms = inf
-            starts_until_ms = min(starts_until_ms, event.at_ms + START_MS)
+            starts_until_ms = min(starts_until_ms, event.at_ms + FIRST_START_MS)
             has_passed = has_passed or not event.revision
         elif not has_passed:
             up_from_ms = event.at_ms
@@ -317,6 +325,16 @@ def _is_takeover(
             return False  # One program has got both names while it starts.
         yield
     return claim.at_ms < up_from_ms if has_passed else claim.at_ms >= starts_until_ms
+
+
+def _without_unchecked_passes(events: list[_Event]) -> Iterator[_Event]:
+    """Yield an instance's events, except a registration that its checks follow at once."""
+    is_new = True
+    for event, following in zip_longest(events, events[1:]):
+        is_brief = following is not None and following.at_ms - event.at_ms < _UNCHECKED_MS
+        if not (is_new and is_brief and event.revision):
+            yield event
+        is_new = not event.is_there
 
 
 def _events_at(catalog: Catalog, record: Record, service: ServiceName) -> Steps[list[_Event]]:

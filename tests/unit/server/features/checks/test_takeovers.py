@@ -211,6 +211,23 @@ async def test_program_may_get_two_names_as_it_first_starts(
     assert port.health() == "passing"
 
 
+@pytest.mark.parametrize(("delay_s", "health"), [(12, "passing"), (SETTLE_S, "critical")])
+async def test_instance_has_not_passed_just_because_its_check_came_later(
+    port: Port, delay_s: int, health: str
+) -> None:
+    """Nomad registers its server, then the checks, and then its client at the same address."""
+    await port.close()
+    await port.register("orders")
+    await asyncio.sleep(0.1)
+    check = Check("tcp", kind="tcp", target=f"{HOST}:80", interval_ms=2000)
+    with await port.acting_for("orders"):
+        await port.registry.write([PutCheck("orders", "1", "", check)])
+    await asyncio.sleep(delay_s)
+    await port.register("billing")
+    await port.open()
+    assert port.health() == health
+
+
 async def test_recovered_instance_may_share_its_address(port: Port) -> None:
     await port.die()
     await port.open()
