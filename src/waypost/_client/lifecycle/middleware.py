@@ -118,7 +118,15 @@ def has_left_asgi(send: object) -> bool:
     """Return True if the caller is known to have left. ``send`` is the server's own function."""
     exchange = getattr(send, "__self__", None)
     # The first attribute is Uvicorn's, and the second is Hypercorn's.
-    return any(getattr(exchange, name, None) is True for name in ("disconnected", "closed"))
+    if any(getattr(exchange, name, None) is True for name in ("disconnected", "closed")):
+        return True
+
+    # Hypercorn 0.19 keeps an HTTP/1.1 stream open until a write fails, but h11 has seen the end.
+    try:
+        _, has_ended = cast("Any", exchange).send.__self__.connection.trailing_data
+    except AttributeError:
+        return False
+    return has_ended is True
 
 
 def has_left_wsgi(environ: dict[str, Any]) -> bool:
