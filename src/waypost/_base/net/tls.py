@@ -19,7 +19,7 @@ import threading
 from collections.abc import Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import Any, Final, cast
 lazy import tempfile
 
 from waypost._base.user_files import read_user_file
@@ -56,12 +56,13 @@ def may_become_tls_hello(received: bytes) -> bool:
     return bool(missing) and is_tls_hello(received + missing)
 
 
-if TYPE_CHECKING:
-    StandardContext = ssl.SSLContext
-else:
-    # This finds ``ssl.SSLContext`` even if a library has replaced that name.
-    StandardContext = next(
-        subclass for subclass in _ssl._SSLContext.__subclasses__() if subclass.__module__ == "ssl"
+def standard_context() -> type[ssl.SSLContext]:
+    """Return ``ssl.SSLContext``, even if a library has replaced that name.
+
+    This is no constant, because gevent warns about each module that holds the class.
+    """
+    return next(
+        kind for kind in cast("Any", _ssl)._SSLContext.__subclasses__() if kind.__module__ == "ssl"
     )
 
 
@@ -71,7 +72,8 @@ def mutual_context(
     """Create a context that presents a certificate, and requires one that ``roots`` have signed."""
     # Two libraries replace ``ssl.SSLContext``. gevent installs a subclass that its sockets need, so
     # use that. truststore installs a wrapper that also trusts the system's roots, so avoid that.
-    kind = ssl.SSLContext if StandardContext in ssl.SSLContext.__mro__ else StandardContext
+    standard = standard_context()
+    kind = ssl.SSLContext if standard in ssl.SSLContext.__mro__ else standard
     context = kind(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
 
     settings = {
@@ -82,7 +84,7 @@ def mutual_context(
     for name, value in settings.items():
         # The standard class's setters break under truststore. Use those of its C base class, which
         # no library replaces.
-        descriptor = getattr(StandardContext.__base__, name)
+        descriptor = getattr(standard.__base__, name)
         descriptor.__set__(context, value)
 
     context.set_ecdh_curve(KEY_EXCHANGE)

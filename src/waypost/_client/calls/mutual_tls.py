@@ -7,17 +7,22 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Hashable
 from functools import lru_cache
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from msgspec.structs import replace
 
-from waypost._base.net.tls import StandardContext
+from waypost._base.net.tls import standard_context
 from waypost._base.protocol.access.mutual_tls import HTTP1, PROXIED, has_mutual_tls, server_name_of
 from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.spares import Spares, TlsConnection, Use
 from waypost.model import Instance
 lazy from waypost._client.consumer.certificate import Certificate
+
+if TYPE_CHECKING:
+    from ssl import SSLContext as StandardContext
+else:
+    StandardContext = standard_context()
 
 
 class MutualTls(StandardContext):
