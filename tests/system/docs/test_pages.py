@@ -28,6 +28,7 @@ PAGES = sorted(
     for page in (ROOT / folder).rglob("*.md")
 )
 PAGES.append("README.zh.md")
+SIGNATURES = "docs/reference/python/"  # The code blocks of these pages are no programs.
 NEEDS = {
     "consul.md": ("consul",),
     "consul-kv.md": ("consul",),
@@ -46,7 +47,7 @@ NEEDS = {
     [
         pytest.param(page, marks=pytest.mark.needs(*NEEDS.get(Path(page).name, ())))
         for page in PAGES
-        if blocks_of(page) and page not in ELSEWHERE
+        if blocks_of(page) and page not in ELSEWHERE and not page.startswith(SIGNATURES)
     ],
 )
 def test_page_runs_as_written(page: str, tmp_path: Path) -> None:
