@@ -419,6 +419,7 @@ async def test_failure_reaches_the_access_log_and_the_routes(
     async with client(adapter, instances, Scenario("read", behavior), server) as call:
         await call()
         await wait_until(lambda: lines() and server.features.traffic.routes_of(name), "it is shown")
+        (failing,) = server.features.traffic.routes_of(name)  # Only while there are instances
 
     if "grpc" in adapter:
         method, route = "gRPC", f"/scenarios.Shop/{'GET' if behavior == 'fails' else 'Stream'}"
@@ -426,7 +427,7 @@ async def test_failure_reaches_the_access_log_and_the_routes(
     else:
         method, route = "GET", "GET /"
         outcomes = ["500", "200"] if behavior == "fails" else ["reset"]
-    (line,), (failing,) = lines(), server.features.traffic.routes_of(name)
+    (line,) = lines()
     seen = [each.outcome for each in line.attempts]
     # Some libraries read the whole body before they return, and can repeat the request.
     assert seen == outcomes or seen == ["reset", "200"]
