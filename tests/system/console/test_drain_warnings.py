@@ -116,7 +116,7 @@ def test_command_warns_during_an_upgrade(is_node_old: bool) -> None:
         assert result.code == 0, result
         return result.err
 
-    with Process([*node, "serve", "--port", port, "--http-port", "0"]):
+    with Process([*node, "serve", "--port", port, "--http-port", "0", "--dns-port", "0"]):
         poll_until(lambda: is_in_use(int(port)))
         with waypost.connect(f"127.0.0.1:{port}", cache_dir=None) as registry:
             for name in "a", "b":
