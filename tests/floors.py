@@ -47,6 +47,7 @@ TEST_TOOLS = (
 NEEDS_FRAMEWORKS = (
     "tests/system/integrations/test_asgi_hook.py",
     "tests/system/proxy/test_browser.py",
+    "tests/system/proxy/test_validators.py",
 )
 """These tests import web frameworks or Playwright, which would upgrade the packages under test."""
 
