@@ -23,7 +23,7 @@ _SCRIPT_TIMEOUT_S = 240
 """The release's tests take 15 s of CPU time."""
 _LIST_COMMANDS = """
 import json, typing
-from waypost._base.protocol.native.commands import Command
+from waypost._protocol.native.commands import Command
 print(json.dumps([kind.__name__ for kind in typing.get_args(Command)]))
 """
 

@@ -5,7 +5,6 @@ The tests share the machines, and each starts from the release that is accepted 
 
 import re
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
@@ -119,8 +118,8 @@ def test_upgrade_of_waypost_restarts_no_program(shop: Shop) -> None:
 
     assert {each.split()[0] for each in responses} == {"200"}
     assert shop.starts(*places[0]) == starts[0]
-    # No unit needs the old folder, but the shop's own commands run its Python.
-    assert {Path(file).suffix for file in shop.machines[0].run(units).split()} == {".toml"}
+    # No unit needs the old folder, but the programs that have kept running do.
+    assert shop.machines[0].attempt(units).code == 1  # grep has found nothing.
     with_old_build = re.findall(
         r"waypost run .* (\w+)$", shop.machines[0].run(processes), re.MULTILINE
     )
