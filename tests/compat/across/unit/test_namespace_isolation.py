@@ -445,8 +445,11 @@ ROLES: dict[str, tuple[dict[str, Any], dict[str, str]]] = {
 def _leaks(client: Client, other: Side) -> dict[str, str]:
     """Return an excerpt of each response that tells something new about the other namespace."""
     leaks = dict[str, str]()
+    requests = " ".join(request for _, request, _ in client.responses).lower()
+    # After some seconds, a name that the client has looked up in its own namespace is "missing".
+    own_name = re.compile(rf"{STAGING.namespace}/([a-z0-9-]+)")
     for read, request, response in client.responses:
-        text = response.lower()
+        text = own_name.sub(lambda name: "" if name[1] in requests else name[0], response.lower())
         # An error may repeat the names in its request.
         for name in sorted(re.findall(rf"{other.mark}(?:s|-[a-z0-9]+)", request), reverse=True):
             text = text.replace(name, "")
