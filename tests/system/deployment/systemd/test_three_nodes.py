@@ -138,5 +138,7 @@ def test_application_returns_after_a_power_cut_without_a_quorum(shop: Shop) -> N
     finally:
         for each in others:
             each.boot()
-    shop.expect_settled()
+    shop.expect_serving(shop.accepted.versions)
+    with shop.load():  # An instance that has failed calls stays faulty until it gets more.
+        shop.expect_settled()
     assert shop.starts("migrate", others[0]) == migrations
