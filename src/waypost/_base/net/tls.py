@@ -61,9 +61,8 @@ def standard_context() -> type[ssl.SSLContext]:
 
     This is no constant, because gevent warns about each module that holds the class.
     """
-    return next(
-        kind for kind in cast("Any", _ssl)._SSLContext.__subclasses__() if kind.__module__ == "ssl"
-    )
+    kinds: list[type[ssl.SSLContext]] = cast("Any", _ssl)._SSLContext.__subclasses__()
+    return next(kind for kind in kinds if kind.__module__ == "ssl")
 
 
 def mutual_context(

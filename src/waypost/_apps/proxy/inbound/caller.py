@@ -234,7 +234,7 @@ def _peer_of(address: str, certificate: Mapping[str, Any]) -> Peer:
     for attributes in certificate["subject"]:
         subject.update(attributes)
 
-    alternative_names = dict(certificate.get("subjectAltName", ()))
+    alternative_names = dict[str, str](certificate.get("subjectAltName", ()))
     name = mutual_tls.identity_in(alternative_names.get("URI", ""))
     return Peer(address, name, subject.get("serialNumber", ""), certificate["issuer"])
 
