@@ -18,8 +18,9 @@ def wsgi(_: Any, respond: Any) -> list[bytes]:
     return [b"ok"]
 
 
-async def asgi(scope: Any, _: Any, send: Any) -> None:
+async def asgi(scope: Any, receive: Any, send: Any) -> None:
     assert scope["type"] == "http"
+    await receive()  # Hypercorn 0.19.2 raises an error if an application responds without a pause.
     await send({"type": "http.response.start", "status": 200, "headers": []})
     await send({"type": "http.response.body", "body": b"ok"})
 
