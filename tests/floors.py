@@ -88,9 +88,10 @@ STAGES = (
             "tests/unit/server/features/diagnostics/test_history.py",
             "tests/unit/server/pki",
         ),
-        # The first case expects the wording of a newer click, and the others need more libraries.
+        # The first case expects the wording of a newer click. In the second, the oldest httpx and
+        # httpcore2 fail to import, even without Waypost. The others need more libraries.
         keywords=(
-            "not (dedline or mocks_see_the_name or respx_matches"
+            "not (dedline or every_client_works_with_lazy or mocks_see_the_name or respx_matches"
             " or responses_matches or cassette_replays or calls_by_name_on_trio)"
         ),
         sync_backend="zookeeper",

@@ -20,7 +20,7 @@ def wsgi(_: Any, respond: Any) -> list[bytes]:
 
 async def asgi(scope: Any, receive: Any, send: Any) -> None:
     assert scope["type"] == "http"
-    await receive()  # Hypercorn 0.19.2 raises an error if an application responds without a pause.
+    await receive()  # Hypercorn 0.19.2 fails if an application responds without yielding first.
     await send({"type": "http.response.start", "status": 200, "headers": []})
     await send({"type": "http.response.body", "body": b"ok"})
 

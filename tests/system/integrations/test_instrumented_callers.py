@@ -65,10 +65,8 @@ async def test_every_client_works_with_lazy_imports(is_imported_first: bool) -> 
         """
         import sys, waypost
 
-        # httpcore 1.0.9, and the oldest supported releases of the others, cannot be imported
-        # in this mode, even without Waypost.
-        eager = "httpcore", "httpcore2", "httpx"
-        sys.set_lazy_imports_filter(lambda importer, *_: importer not in eager)
+        # httpcore 1.0.9 cannot be imported in this mode, even without Waypost.
+        sys.set_lazy_imports_filter(lambda importer, *_: importer != "httpcore")
         """,
         "import httpx2, requests; httpx2.Client, requests.__title__" if is_imported_first else "",
         """

@@ -59,7 +59,7 @@ def may_become_tls_hello(received: bytes) -> bool:
 def standard_context() -> type[ssl.SSLContext]:
     """Return ``ssl.SSLContext``, even if a library has replaced that name.
 
-    This is no constant, because gevent warns about each module that holds the class.
+    A constant would make gevent warn, because it lists every module that holds the class.
     """
     kinds: list[type[ssl.SSLContext]] = cast("Any", _ssl)._SSLContext.__subclasses__()
     return next(kind for kind in kinds if kind.__module__ == "ssl")

@@ -20,7 +20,7 @@ async def test_program_that_moves_back_is_not_registered_without_its_proxy(
     monkeypatch.setattr(mtls, "address_towards", AsyncMock(return_value="127.0.0.1"))
     monkeypatch.setattr(mtls, "route_to", AsyncMock())
     settings = InstanceSettings("orders", {}, {})
-    with socket.socket() as observers:  # The process remembers this socket, so it is no mock.
+    with socket.socket() as observers:  # A mock would stay in `forks` and break later tests.
         server = mtls.ProtectedServer(settings, observers, "", "", 0, (), expects_enforcement=False)
     first, second = Listening("127.0.0.1", 1), Listening("127.0.0.1", 2)
     meanwhile: list[dict[str, Any]] = []
