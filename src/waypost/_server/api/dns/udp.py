@@ -101,7 +101,7 @@ class ReplyRate:
         Within the limit, the reply is unchanged. Above the limit, the result is either a truncated
         reply or empty bytes, which means that no reply is sent.
         """
-        if host.startswith("127.") or host == "::1":
+        if host.startswith(_LOCAL) or host == "::1":
             return reply
 
         network = _network_of(host)

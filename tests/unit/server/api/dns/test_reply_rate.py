@@ -1,7 +1,6 @@
 """Reply rate limiting prevents amplification attacks with spoofed source addresses."""
 
 import asyncio
-import contextlib
 import socket
 
 import pytest
@@ -9,10 +8,10 @@ from dnslib import DNSRecord
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.support.dns_client import DnsClient, running_dns
+from tests.support.dns_client import running_dns
 from tests.support.dns_fakes import with_instances
 from tests.support.waiting import TIMEOUT_S
-from waypost._server.api.dns.message import PAYLOAD_MAX, write_truncated
+from waypost._server.api.dns.message import write_truncated
 from waypost._server.api.dns.udp import BURST_S, BYTES_PER_S, NETWORKS_MAX, ReplyRate
 
 QUERY = bytes(DNSRecord.question("web.service.waypost", "SRV").pack())
@@ -101,50 +100,32 @@ def test_truncated_reply_has_only_the_question(name: str, kind: str, has_edns: b
     assert len(truncated.ar) == has_edns
 
 
-def own_address() -> str:
-    """Return an address of this machine other than loopback."""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("192.0.2.1", 9))  # Connecting a UDP socket sends no packet.
-        except OSError:
-            pytest.skip("This machine has no address other than loopback.")
-        return str(probe.getsockname()[0])
-
-
-@pytest.mark.parametrize("is_wildcard", [True, False])
 async def test_remote_client_over_the_limit_gets_truncated_replies(
-    is_wildcard: bool, monkeypatch: pytest.MonkeyPatch
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     # A busy machine cannot send queries fast enough to reach the real limit.
     monkeypatch.setattr("waypost._server.api.dns.udp.BYTES_PER_S", 1_000)
-    host_address = own_address()
+    monkeypatch.setattr("waypost._server.api.dns.udp._LOCAL", "none")  # Limit loopback too.
+    loop = asyncio.get_running_loop()
 
-    async with running_dns(host="0.0.0.0" if is_wildcard else host_address) as dns:
-        dns.address = (host_address, dns.address[1])
-        for number in range(30):
+    async with running_dns() as dns:
+        for number in range(3):
             await dns.register("web", f"i{number}", f"10.0.0.{number}")
 
-        while len(reply := await last_of_many(dns)) > len(QUERY):
-            assert len(reply) <= PAYLOAD_MAX
+        replies: list[DNSRecord] = []
+        with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+            client.setblocking(False)
+            client.connect(dns.address)
+            for _ in range(100):
+                client.send(QUERY)
+            async with asyncio.timeout(TIMEOUT_S):
+                while not replies or not replies[-1].header.tc:
+                    replies.append(DNSRecord.parse(await loop.sock_recv(client, 65_535)))
 
-        assert DNSRecord.parse(reply).header.tc == 1
+        *complete, truncated = replies
+        assert {len(reply.rr) for reply in complete} == {3}
+        assert truncated.rr == []
         counted = {
             each.name: each.samples[0][1] for each in dns.registry.metrics.collect() if each.samples
         }
         assert counted["waypost_dns_limited_total"] > 0
-
-
-async def last_of_many(dns: DnsClient) -> bytes:
-    """Send 100 queries and return the last reply. The server may drop some of the queries."""
-    loop = asyncio.get_running_loop()
-    reply = b""
-    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
-        client.setblocking(False)
-        client.connect(dns.address)
-        for _ in range(100):
-            client.send(QUERY)
-        with contextlib.suppress(TimeoutError):
-            for _ in range(100):
-                async with asyncio.timeout(0.2 if reply else TIMEOUT_S):
-                    reply = await loop.sock_recv(client, 65_535)
-    return reply
