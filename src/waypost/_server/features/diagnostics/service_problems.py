@@ -6,7 +6,7 @@ three are unhealthy, the problem of "db" is listed first.
 """
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from waypost._base.protocol.native.diagnostics import ServiceHealth
 from waypost._base.protocol.problems import NodeProblem, Severity
 from waypost._base.protocol.reports.statuses import CONNECT, NO_INSTANCE
+from waypost._server.catalog.state import Applied
 from waypost._server.features.diagnostics.explanations import explain_dependencies
 from waypost._server.features.diagnostics.states import Judgment, Reason, ServiceStates
 from waypost._server.features.traffic.reports import Traffic
@@ -23,7 +24,7 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, at_once
 from waypost._server.runtime.problems import Shows, per_service
 from waypost._server.runtime.scheduler import scheduler
-from waypost.model import ServiceName, is_pickable
+from waypost.model import Revision, ServiceName, is_pickable
 
 _STEPS_PER_TICK: Final = 5_000  # The budget of steps for one tick, which takes about 10 ms.
 
@@ -326,12 +327,15 @@ class ServiceScan:
         self._steps = self._scan_forever()
 
     def attach(self) -> None:
-        self._node.observers.on_services_changed.append(self._on_changed)
+        self._node.observers.on_services_changed.append(self._queued.update)
+        self._node.observers.on_applied.append(self._end_outages)
 
-    def _on_changed(self, names: Collection[ServiceName]) -> None:
-        """Queue the services. End an outage at once, because a status often follows a start."""
-        self._queued.update(names)
-        for name in names:
+    def _end_outages(self, _: Revision, applied: Applied) -> None:
+        """Judge a service that is back at once, because a status often follows a start.
+
+        This must run after ``Losses`` has seen the entry, or a replaced instance counts as lost.
+        """
+        for name in applied.changed:
             judgment = self._problems.judgments.get(name)
             if judgment is not None and not judgment.health.pickable:
                 records = self._node.catalog.service(name) or {}

@@ -92,6 +92,15 @@ async def test_outage_ends_with_the_registration(server: LocalServer) -> None:
     assert not server.node.problems.of_service("web", with_private=False)
 
 
+async def test_instance_that_returns_is_no_longer_reported_as_lost(server: LocalServer) -> None:
+    await fall_silent(server, Expire)
+    await wait_until(lambda: server.node.problems.of_service("web", with_private=False))
+
+    await server.register("web", "silent")
+
+    assert not server.node.problems.of_service("web", with_private=False)
+
+
 async def test_deregistration_retires_an_expired_service(server: LocalServer) -> None:
     await fall_silent(server, Expire)
     await server.registry.write([Deregister("web", "another")])
