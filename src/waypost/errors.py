@@ -221,7 +221,7 @@ class NoInstance(WaypostError):
 class Denied(WaypostError):
     """The client's identity lacks the grant that this operation requires.
 
-    Ask an admin for the grant that the message names.
+    Ask an admin for a grant that permits it.
     """
 
     code = "denied"

@@ -52,7 +52,8 @@ async def ready(
     """Wait until an instance of the service NAME is healthy and its version is accepted.
 
     The command needs --version or --instance, so that an old instance cannot make a deploy
-    succeed. To wait for any instance, repeat 'waypost resolve NAME' until it succeeds.
+    succeed. To wait for any instance, repeat 'waypost resolve NAME' until it succeeds. Start the
+    registry first, because 'resolve' shows a cached result without one.
 
     If the version was accepted without being measured, a warning says why.
 
