@@ -53,7 +53,7 @@ async def ready(
 
     The command needs --version or --instance, so that an old instance cannot make a deploy
     succeed. To wait for any instance, repeat 'waypost resolve NAME' until it succeeds. Start the
-    registry first, because 'resolve' shows a cached result without one.
+    registry first, or 'resolve' may answer from its cache.
 
     If the version was accepted without being measured, a warning says why.
 

@@ -328,7 +328,7 @@ def _is_takeover(
 
 
 def _without_unchecked_passes(events: list[_Event]) -> Iterator[_Event]:
-    """Yield an instance's events, except a registration that a change follows at once."""
+    """Yield an instance's events, but skip a registration whose state changes at once."""
     is_new = True
     for event, following in zip_longest(events, events[1:]):
         is_brief = following is not None and following.at_ms - event.at_ms < _UNCHECKED_MS

@@ -331,7 +331,7 @@ class ServiceScan:
         self._node.observers.on_applied.append(self._end_outages)
 
     def _end_outages(self, _: Revision, applied: Applied) -> None:
-        """Judge a service that is back at once, because a status often follows a start.
+        """Judge a recovered service at once, because users often ask right after a start.
 
         This must run after ``Losses`` has seen the entry, or a replaced instance counts as lost.
         """

@@ -100,22 +100,23 @@ def test_truncated_reply_has_only_the_question(name: str, kind: str, has_edns: b
     assert len(truncated.ar) == has_edns
 
 
+@pytest.mark.parametrize("host", ["0.0.0.0", "127.0.0.1"])
 async def test_remote_client_over_the_limit_gets_truncated_replies(
-    monkeypatch: pytest.MonkeyPatch,
+    host: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # A busy machine cannot send queries fast enough to reach the real limit.
     monkeypatch.setattr("waypost._server.api.dns.udp.BYTES_PER_S", 1_000)
     monkeypatch.setattr("waypost._server.api.dns.udp._LOCAL", "none")  # Limit loopback too.
     loop = asyncio.get_running_loop()
 
-    async with running_dns() as dns:
+    async with running_dns(host=host) as dns:
         for number in range(3):
             await dns.register("web", f"i{number}", f"10.0.0.{number}")
 
         replies: list[DNSRecord] = []
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
             client.setblocking(False)
-            client.connect(dns.address)
+            client.connect(("127.0.0.1", dns.address[1]))
             for _ in range(100):
                 client.send(QUERY)
             async with asyncio.timeout(TIMEOUT_S):
