@@ -121,4 +121,5 @@ def test_renamed_host_keeps_its_programs(machine: Machine) -> None:
     machine.boot()
     poll_until(lambda: machine.attempt("waypost status").code == 0)
     assert machine.run(f"waypost deploy {FOLDER}").count(": unchanged") == 2
+    # The old registration can fall silent just before a slow replica registers again.
     poll_until(lambda: states(machine) == healthy, lambda: states(machine))
