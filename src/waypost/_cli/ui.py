@@ -24,6 +24,7 @@ from typing import Final, cast
 import click
 
 from waypost._base.net.ip import is_loopback
+from waypost._base.net.tls import verifying_context
 from waypost._base.os.terminal import sentence
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._cli import output
@@ -90,9 +91,9 @@ class RegistryHttp:
             return address.host, status.http_port, None
 
         if status.has_users_certificate:
-            return address.host, status.https_port, ssl.create_default_context()
+            return address.host, status.https_port, verifying_context()
 
-        tls = ssl.create_default_context(cadata=(await read_certificate(self._server)).decode())
+        tls = verifying_context(ca_text=(await read_certificate(self._server)).decode())
         # Skip the host name check. This CA issues certificates only to the registry's own nodes,
         # and it does not matter which of them responds.
         tls.check_hostname = False

@@ -1,5 +1,6 @@
 """One request of a ``ServiceConsumer``, and the httpx2 clients that send its attempts."""
 
+import ssl
 import threading
 from collections.abc import Mapping
 from functools import cache, partial
@@ -8,6 +9,7 @@ from typing import Any, Final, NamedTuple, TypedDict, cast
 
 lazy import httpx2
 
+from waypost._base.net.tls import as_lenient_as_curl
 from waypost._base.protocol.calls.call_target import TARGET_HEADER, target_of
 from waypost._client.balance.affinity import AffinityKey
 from waypost._client.balance.endpoint import TrackedEndpoint
@@ -77,7 +79,7 @@ class HttpClients:
 
             client = httpx2.Client(
                 cookies=cookies,
-                verify=DeferredContext(cache(httpx2.create_ssl_context)),
+                verify=DeferredContext(cache(_tls_context)),
                 mounts={"http://": _mutual_tls_transport(context, keep_alive=keep_alive)},
                 trust_env=False,
                 event_hooks=self._hooks,
@@ -116,7 +118,7 @@ class HttpClients:
         with self._lock:
             if self._clients is None:
                 annotate_redirects(cast("Any", httpx2))
-                context = DeferredContext(cache(httpx2.create_ssl_context))
+                context = DeferredContext(cache(_tls_context))
                 make = partial(httpx2.Client, cookies=CookieJar(), verify=context)
                 make_direct = partial(make, trust_env=False, event_hooks=self._hooks)
                 no_reuse = httpx2.Limits(max_keepalive_connections=0)
@@ -126,6 +128,11 @@ class HttpClients:
                     other_hosts=make(limits=no_reuse),
                 )
             return self._clients
+
+
+def _tls_context() -> ssl.SSLContext:
+    # httpx2 chooses the CAs, because it also finds those in the keychain of macOS.
+    return as_lenient_as_curl(httpx2.create_ssl_context())
 
 
 def _plain_transport(context: DeferredContext, **options: Any) -> httpx2.BaseTransport:

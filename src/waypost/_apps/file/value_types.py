@@ -10,7 +10,7 @@ from waypost._base.os.renewable import Renewable
 from waypost._base.protocol.durations import parse_duration
 from waypost.errors import none_of
 from waypost.model import is_malformed_ipv4
-lazy from waypost._base.net.tls import clean_copy
+lazy from waypost._base.net.tls import verifying_context
 
 _PORT_MAX: Final = 65_535
 _TRUE_WORDS: Final = "true", "t", "yes", "y", "on", "1"
@@ -90,24 +90,22 @@ def _parse_host_pattern(text: str) -> str:
 
 
 def _parse_certificates(path: str) -> Callable[[], ssl.SSLContext]:
+    if not path:  # That would trust the system's CAs.
+        raise ValueError("The path is empty. Pass a file with CA certificates in PEM format.")
+
     context = Renewable([path], partial(_load_certificates, path))
     context.current()  # Report an unusable file now.
     return context.current
 
 
 def _load_certificates(path: str) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # The CA may be an intermediate one.
-
     try:
-        with clean_copy(path) as authorities:
-            context.load_verify_locations(authorities or "")
+        return verifying_context(path)
     except OSError as error:
         why = "it has no certificate" if isinstance(error, ssl.SSLError) else error.strerror
         raise ValueError(
             f"Cannot use the file ({why}). Pass a file with CA certificates in PEM format."
         ) from None
-    return context
 
 
 def port_from(lowest: int) -> ValueType:

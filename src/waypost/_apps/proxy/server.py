@@ -16,6 +16,7 @@ from waypost._apps.proxy.outbound.tcp_call import TcpCaller
 from waypost._apps.proxy.outbound.upstreams import BACKLOG, Upstream
 from waypost._base.net.connection import keep_freed_buffers
 from waypost._base.net.event_loop import new_event_loop
+from waypost._base.net.tls import verifying_context
 from waypost._base.os.open_files import raise_files_max
 from waypost._base.os.safe_logging import log
 from waypost._client.calls.balancer import Balancer, router_of
@@ -46,7 +47,7 @@ class Proxy:
         self._upstreams = upstreams
         self._router = router_of(balancer)
         self._allowed_hosts = allowed_hosts
-        self._tls_context = tls_context or cache(_system_context)
+        self._tls_context = tls_context or cache(verifying_context)
         self._ports: list[LocalPort] = []
         self._stopping = Future[None]()
         self._thread = threading.Thread(target=self._run, name="waypost proxy", daemon=True)
@@ -137,9 +138,3 @@ class Proxy:
         for connection in list(port.connections):
             connection.reset_now()
         await asyncio.sleep(0)  # Let the transports finish closing.
-
-
-def _system_context() -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_default_certs()
-    return context

@@ -65,6 +65,27 @@ def standard_context() -> type[ssl.SSLContext]:
     return next(kind for kind in kinds if kind.__module__ == "ssl")
 
 
+def verifying_context(ca_file: str | None = None, *, ca_text: str | None = None) -> ssl.SSLContext:
+    """Create a client's context for a server whose certificate Waypost may not have issued.
+
+    The context trusts the CAs in the PEM file or text, or else those of the system.
+
+    Raises:
+        OSError: The file cannot be read, or has no certificate.
+    """
+    with clean_copy(ca_file) as copy:
+        return as_lenient_as_curl(ssl.create_default_context(cafile=copy, cadata=ca_text))
+
+
+def as_lenient_as_curl(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Make a context accept the chains that curl 7.88 accepts, and return it."""
+    # Python 3.13 and later demand extensions that a plain ``openssl req -x509`` omits.
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    # A trusted certificate may be an intermediate CA, or the server's own.
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
+    return context
+
+
 def mutual_context(
     key: bytes, chain: bytes, roots: bytes, protocols: Sequence[str], is_server: bool
 ) -> ssl.SSLContext:

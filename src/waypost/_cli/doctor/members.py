@@ -15,6 +15,7 @@ import msgspec
 
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.host_names import server_names, try_each
+from waypost._base.net.tls import verifying_context
 from waypost._base.protocol.access.addresses import Address, parse_addresses
 from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
 from waypost._base.protocol.access.credentials import WARN_OF_END_MS
@@ -192,7 +193,7 @@ async def _check_security(
 
     if status.https_port:
         own_ca = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
-        tls = ssl.create_default_context(cadata=None if status.has_users_certificate else own_ca)
+        tls = verifying_context(ca_text=None if status.has_users_certificate else own_ca)
         # Skip the host name check for a user-supplied certificate, which may be issued for a
         # different name than the address that we connect to.
         tls.check_hostname = not status.has_users_certificate

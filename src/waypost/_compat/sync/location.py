@@ -9,7 +9,7 @@ import msgspec
 
 from waypost._base.net.host_port import join_host_port, parse_host_port, split_host_port
 from waypost._base.net.ip import is_loopback
-from waypost._base.net.tls import clean_copy
+from waypost._base.net.tls import clean_copy, verifying_context
 from waypost._base.protocol.access.credentials import without_misplaced_secret
 from waypost._base.user_files import read_user_file
 from waypost._compat.sync.entries import digest
@@ -124,12 +124,11 @@ class Location(msgspec.Struct, frozen=True):
 
     def tls_context(self) -> ssl.SSLContext:
         try:
+            context = verifying_context(self.options.get("ca"))
             with (
-                clean_copy(self.options.get("ca")) as ca,
                 clean_copy(self.options.get("cert")) as cert,
                 clean_copy(self.options.get("key")) as key,
             ):
-                context = ssl.create_default_context(cafile=ca)
                 if cert:
                     context.load_cert_chain(cert, key)
         except OSError as error:

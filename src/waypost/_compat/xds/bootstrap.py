@@ -25,6 +25,7 @@ import click
 
 from waypost._base.net.host_port import join_host_port, parse_host_port
 from waypost._base.net.ip import is_loopback
+from waypost._base.net.tls import verifying_context
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.certificates import generate_key, key_pem, signing_request
 from waypost._base.protocol.access.connection_string import parse_connection_string
@@ -258,7 +259,7 @@ def _resolve(host: str) -> list[str]:
 
 def _certificate_warnings(addresses: list[_Address], ca_file: str) -> Iterator[str]:
     """Yield a message for each reachable node whose certificate the client would reject."""
-    context = ssl.create_default_context(cafile=ca_file)
+    context = verifying_context(ca_file)
     for host, port in addresses:
         for ip in _resolve(host):
             try:

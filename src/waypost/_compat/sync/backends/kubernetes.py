@@ -25,14 +25,17 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+import httpx2
 import msgspec
-from lightkube import ApiError, AsyncClient, KubeConfig
+from lightkube import ApiError, AsyncClient, KubeConfig, SingleConfig
+from lightkube.config.client_adapter import verify_cluster
 from lightkube.config.models import Cluster, User
 from lightkube.models.discovery_v1 import Endpoint, EndpointConditions, EndpointPort
 from lightkube.models.meta_v1 import ObjectMeta
 from lightkube.resources.discovery_v1 import EndpointSlice
 from msgspec.structs import replace
 
+from waypost._base.net.tls import as_lenient_as_curl
 from waypost._compat.sync.backend import SingleWrites
 from waypost._compat.sync.entries import (
     ID_KEY,
@@ -172,7 +175,13 @@ class KubernetesBackend(SingleWrites):
 
     async def follow(self) -> None:
         config = self._config().get(self.location.options.get("context"))
-        self._client = AsyncClient(config, self._namespace, field_manager=MARK, trust_env=False)
+        self._client = AsyncClient(
+            config,
+            self._namespace,
+            field_manager=MARK,
+            trust_env=False,
+            transport=_transport(config),
+        )
         try:
             while True:
                 await self._list_and_watch()
@@ -470,6 +479,14 @@ def _meta_of(endpoint_slice: EndpointSlice) -> dict[str, str]:
 def _service_of(endpoint_slice: EndpointSlice) -> str:
     labels: dict[str, str] = (endpoint_slice.metadata or ObjectMeta()).labels or {}
     return labels.get(_SERVICE, _NO_SERVICE)
+
+
+def _transport(config: SingleConfig) -> httpx2.AsyncHTTPTransport:
+    """Create the transport that lightkube 1.0 would, but without its strict checks of the CA."""
+    context = verify_cluster(
+        config.cluster, config.user or User(), config.abs_file, trust_env=False
+    )
+    return httpx2.AsyncHTTPTransport(verify=as_lenient_as_curl(context), trust_env=False)
 
 
 def _name_of(endpoint_slice: EndpointSlice) -> str:

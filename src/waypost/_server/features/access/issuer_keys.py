@@ -28,7 +28,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 lazy import httpx2
 lazy import jwt
 
-from waypost._base.net.tls import clean_copy
+from waypost._base.net.tls import verifying_context
 from waypost._base.protocol.access.trust_rules import TrustRule, claimed_issuer, is_safe_url
 from waypost._base.user_files import read_user_file
 from waypost._server.features.access.refusal_reasons import InvalidClaim, quoted
@@ -105,13 +105,9 @@ def _parsed(content: str | bytes) -> Any:
 
 def _tls_context(rule: TrustRule) -> ssl.SSLContext:
     try:
-        with clean_copy(rule.ca_file) as authorities:
-            context = ssl.create_default_context(cafile=authorities)
+        return verifying_context(rule.ca_file)
     except OSError as error:  # The error does not name the file.
         raise ValueError(f"{rule.ca_file} cannot be loaded: {error.strerror}") from None
-    # Strict checks reject the CA of an older Kubernetes cluster, which lacks X.509 extensions.
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    return context
 
 
 def _headers(rule: TrustRule) -> dict[str, str]:

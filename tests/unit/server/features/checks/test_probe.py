@@ -118,7 +118,7 @@ async def test_loading_certificates_is_no_timeout(monkeypatch: pytest.MonkeyPatc
 async def test_probes_that_begin_together_load_the_certificates_once(
     kind: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    load = Mock(side_effect=lambda: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
+    load = Mock(side_effect=lambda **_: ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
     monkeypatch.setattr(ssl, "create_default_context", load)
     contexts = TlsContexts()
     checks = [Check("c", kind=kind, tls_skip_verify=skips) for skips in (True, False) * 20]
