@@ -195,7 +195,7 @@ async def stalls(
     try:
         commands = chain(SHAPES[shape](count), [PutKey("/many/first", b"value")])
         while batch := list(islice(commands, 500)):
-            await server.registry.write(batch)
+            await server.registry.write_as_node(batch)
         addresses = server.addresses["dns"], server.addresses["xds"]
         clients = ApiClients(server.native_address, server.http_address, *addresses)
         await asyncio.to_thread(clients.__enter__)

@@ -24,7 +24,7 @@ from tests.gate import kind_of
 from waypost._base.protocol.access.identities import EVERYTHING, Grants, sha256_of, token_of
 from waypost._base.protocol.native.commands import Command, PutIdentity, SetAccess
 from waypost._server.catalog.access.identities import put_identity, set_access
-from waypost._server.registry.auth import connections
+from waypost._server.registry.auth import connections, principals
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     OperatorPrincipal,
@@ -53,6 +53,16 @@ _is_test: ContextVar[bool] = ContextVar("is_test", default=False)
 def is_secured() -> bool:
     """Return whether the fixtures secure the nodes of the current test."""
     return bool(_identities)
+
+
+def act_for(principal: Principal | None) -> None:
+    """Set the principal of the test's direct calls, for the rest of the test."""
+    principals._BLOCK.set(principals._Block(principal))
+
+
+def without_principal() -> AbstractContextManager[object]:
+    """Return a context that hides the test's principal, because a real node starts without one."""
+    return principals._BLOCK.set(principals._Block(None, has_ended=True))
 
 
 def left_open() -> AbstractContextManager[object]:

@@ -282,7 +282,7 @@ class ConfigRoutes:
         parts = [open_object + b',"pageItems":[']
         page = page_of(matching, params.page_no, params.page_size)
         async for config, pair in cooperatively(page):
-            self._features.keys.note_read(pair.key, PRINCIPAL.get())
+            self._features.keys.note_read(pair.key)
             as_sent = msgspec.structs.replace(config, tenant=tenant)
             item = msgspec.json.encode(_details(as_sent, configs.fields_of(pair)))
             is_first_item = len(parts) == 1

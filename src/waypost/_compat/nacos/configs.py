@@ -14,7 +14,7 @@ from waypost._compat.nacos.namespaces import namespace_for
 from waypost._compat.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
 from waypost._server.catalog.tables.keys import Pair
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, require, using_principal
 from waypost.errors import Invalid, Rejected
 
 # The content formats. A key's flags field stores an index into this tuple. The indexes are
@@ -60,7 +60,8 @@ def query(features: Features, config: ConfigId, principal: Principal | None) -> 
     pair = features.registry.view(principal).catalog.keys.find(key_of(config, principal))
     if pair is None:
         raise NoConfig("config data not exist")
-    features.keys.note_read(pair.key, principal)
+    with using_principal(principal):
+        features.keys.note_read(pair.key)
     return fields_of(pair)
 
 

@@ -25,7 +25,7 @@ from waypost._compat.nacos.logins import ConnectionLogins
 from waypost._compat.nacos.payloads import InstanceRequest, Message, success
 from waypost._compat.nacos.subscriptions import ConfigSubscription, ServiceSubscription, Subscriber
 from waypost._server.registry.auth.limits import UNFINISHED
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal
+from waypost._server.registry.auth.principals import PROTOCOL, Principal, using_principal
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -327,7 +327,6 @@ class ConnectedClient(GrpcConnection):
         self, call: int, request: Message, principal: Principal | None
     ) -> None:
         """Execute a request on behalf of its principal, and send the response or the error."""
-        PRINCIPAL.set(principal)
         ACCOUNT.set(self._logins.entry_of(principal).account)
         PROTOCOL.set(NACOS)
 
@@ -339,7 +338,8 @@ class ConnectedClient(GrpcConnection):
                 hosts = self._clients.view.host_list(hosts.name, principal)
                 response = self._query_or_subscribe(request, hosts, principal)
             else:
-                response = success(type(request), **await self._perform(request, principal))
+                with using_principal(principal):
+                    response = success(type(request), **await self._perform(request, principal))
             self.respond(call, response)
         except WaypostError as error:
             self._refuse(call, type(request), error, principal)

@@ -21,7 +21,7 @@ from waypost._base.os.files import create_directory, sync_to_disk
 from waypost._base.protocol.native.diagnostics import BackupSchedule
 from waypost._base.protocol.problems import NodeProblem
 from waypost._server.cluster.inspection import inspect_snapshot
-from waypost._server.registry.auth.principals import PRINCIPAL, SOCKET, OperatorPrincipal
+from waypost._server.registry.auth.principals import SOCKET, OperatorPrincipal, using_principal
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import CorruptData, WaypostError
@@ -84,13 +84,13 @@ class ScheduledBackups:
         node.problems.add(self._problems)
 
     async def run(self) -> None:
-        PRINCIPAL.set(OperatorPrincipal(self._node.writes, protocol=SOCKET))
         while True:
             try:
                 if not self._has_read_folder:
                     await self._resume_schedule()
                 await asyncio.sleep(self._saved_s + self._every_s - time.monotonic())
-                await self._save()
+                with using_principal(OperatorPrincipal(self._node.writes, protocol=SOCKET)):
+                    await self._save()
                 self._saved_s = time.monotonic()
                 self._last_error = ""
                 self._has_backup = True

@@ -34,11 +34,12 @@ log = logging.getLogger("waypost.server")
 # A function that returns the current problems of one component. It must be cheap to call.
 Finder = Callable[[], Iterable[NodeProblem]]
 
-# A function that returns True if the reader of the problems may see a service.
+# A function that returns True if the reader of the problems may see a service or an identity.
 Shows = Callable[[str], bool]
 
-# A finder that also receives whether the reader may see private problems.
-FilteredFinder = Callable[[Shows, bool], Iterable[NodeProblem]]
+# A finder that receives a test for the services that the reader may see, and one for the
+# identities. The second is None if the reader may see no private details.
+FilteredFinder = Callable[[Shows, Shows | None], Iterable[NodeProblem]]
 
 # How often the list is checked for changes to log. After a change, half of that time applies. A
 # problem is logged once two consecutive checks have found it, so a normal election is not logged.
@@ -133,6 +134,10 @@ class _LoggedEvent(NamedTuple):
     is_resolved: bool
 
 
+def _shows_all(_name: str) -> bool:
+    return True
+
+
 class Problems:
     """Collects the problems of a node, and logs when each one begins and ends.
 
@@ -222,13 +227,15 @@ class Problems:
         task.add_done_callback(check)
         return task
 
-    def current(
-        self, *, with_private: bool = True, shows: Shows = lambda _: True
-    ) -> list[NodeProblem]:
-        """Return the current problems, the most severe first."""
+    def current(self, *, with_private: bool = True, shows: Shows = _shows_all) -> list[NodeProblem]:
+        """Return the current problems, the most severe first.
+
+        ``with_private`` is for a reader that may inspect all services, and so sees all identities.
+        """
         private = self._private if with_private else ()
         cause = self.common_cause() if with_private else None
-        filtered = [partial(finder, shows, with_private) for finder in self._filtered]
+        shows_identity = _shows_all if with_private else None
+        filtered = [partial(finder, shows, shows_identity) for finder in self._filtered]
         if cause is not None:
             filtered = [partial(_unexplained, finder, shows, cause) for finder in self._filtered]
 
@@ -237,13 +244,16 @@ class Problems:
             problems = cause.merged_into(problems)
         return by_severity(problems)
 
-    def of_service(self, name: str, *, with_private: bool) -> list[NodeProblem]:
-        """Return the current problems that name a service, the most severe first."""
+    def of_service(self, name: str, shows_identity: Shows | None = None) -> list[NodeProblem]:
+        """Return the current problems that name a service, the most severe first.
+
+        They have private details only if ``shows_identity`` is given.
+        """
 
         def is_this_service(service: str) -> bool:
             return service == name
 
-        finders = (partial(finder, is_this_service, with_private) for finder in self._filtered)
+        finders = (partial(finder, is_this_service, shows_identity) for finder in self._filtered)
         return by_severity(_collect(finders))
 
     def critical(self) -> NodeProblem | None:
@@ -309,7 +319,7 @@ class Problems:
 
     def _is_hidden(self, trouble: _Trouble) -> bool:
         """Return True if a service's problem goes on inside a summary or a common cause."""
-        problems = self.of_service(trouble.affected, with_private=True) if trouble.affected else []
+        problems = self.of_service(trouble.affected) if trouble.affected else []
         return trouble.is_among(map(_trouble_of, problems))
 
 
@@ -391,8 +401,8 @@ def _is_from_an_outage(error: Exception) -> bool:
 def _unexplained(finder: FilteredFinder, shows: Shows, cause: CommonCause) -> Iterable[NodeProblem]:
     """Yield a finder's problems, without the warnings that a common cause explains."""
     # One problem may summarize several services, so the finder must see the two groups apart.
-    yield from finder(lambda name: shows(name) and name not in cause.degraded, True)
-    for problem in finder(lambda name: shows(name) and name in cause.degraded, True):
+    yield from finder(lambda name: shows(name) and name not in cause.degraded, _shows_all)
+    for problem in finder(lambda name: shows(name) and name in cause.degraded, _shows_all):
         if problem.is_failure or problem.kind not in ("ServiceDegraded", "WorkerDegraded"):
             yield problem
 

@@ -96,7 +96,7 @@ async def test_overview_omits_the_problems_of_other_namespaces(server: LocalServ
     # So many services are down that one problem summarizes some of them.
     names = (*(f"other/down-{n}" for n in range(12)), "test/mine")
 
-    def down(shows: Shows, _with_private: bool) -> Iterable[NodeProblem]:
+    def down(shows: Shows, _: Shows | None) -> Iterable[NodeProblem]:
         notes = dict.fromkeys(filter(shows, names), "")
         return per_service("ServiceDown", "error", "", "{0} is down.", notes)
 

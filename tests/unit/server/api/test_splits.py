@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from tests.support.access import act_for
 from tests.support.native_peer import Peer, refusal
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
@@ -15,7 +16,6 @@ from waypost._base.protocol.native.commands import SetRouting
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.traffic import routing
-from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost.errors import Invalid
 
 SPLIT = "/api/v1/splits/orders"
@@ -99,7 +99,7 @@ async def test_history_attributes_splits_to_operator_and_node(
     server: LocalServer,
 ) -> None:
     await enforce(server, GRANTS)
-    PRINCIPAL.set(None)  # The test's own write acts as the node.
+    act_for(None)  # The test's own write acts as the node.
     body = {"shares": {"1": 100}}
     await server.request(SPLIT, 403, method="PUT", json=body, headers=bearer("provider"))
     await server.request(SPLIT, method="PUT", json=body, headers=bearer("ops"))

@@ -33,10 +33,10 @@ from waypost._server.api.http_server.tokens import (
 )
 from waypost._server.api.http_server.validation import sender_of
 from waypost._server.registry.auth.principals import (
-    PRINCIPAL,
     PROTOCOL,
     Principal,
     identity_account,
+    using_principal,
 )
 from waypost._server.registry.namespaces import NO_AGENT, default_namespace
 from waypost._server.registry.operations.node_registry import NodeRegistry
@@ -216,34 +216,38 @@ class ApiDispatcher:
 
         self._in_progress[request] = access
         # The handler and the code that it calls read these context variables.
-        PRINCIPAL.set(principal)
         PROTOCOL.set(api.name)
         ACCOUNT.set(access.account)
 
-        filtered_api = access.api
+        try:
+            with using_principal(principal):
+                await self._handle(request, access)
+        finally:
+            del self._in_progress[request]
+
+    async def _handle(self, request: Request, access: _Access) -> None:
+        """Pass an authenticated request to its API, and send the response or the error."""
+        api = access.api
         started_s = request.awaited_since or perf_counter()
         resource = None
         try:
-            try:
-                resource, parameters = filtered_api.find(request)
-                response = await filtered_api.start(request, resource, parameters)
-            except ClientGone:
-                raise
-            except Exception as error:
-                if not isinstance(error, WaypostError):
-                    log.error("A request failed with an unexpected error.", exc_info=error)
-                response = filtered_api.error_response(error)
+            resource, parameters = api.find(request)
+            response = await api.start(request, resource, parameters)
+        except ClientGone:
+            raise
+        except Exception as error:
+            if not isinstance(error, WaypostError):
+                log.error("A request failed with an unexpected error.", exc_info=error)
+            response = api.error_response(error)
 
-            filtered_api.observe(resource, request.method, response.status_code, started_s)
-            if response.status_code == 403 and principal is not None:
-                info.note("denied", f"{request.method} {request.path}")
+        api.observe(resource, request.method, response.status_code, started_s)
+        if response.status_code == 403 and access.principal is not None:
+            request.client.info.note("denied", f"{request.method} {request.path}")
 
-            if isinstance(response, BufferedResponse):
-                request.respond(response)
-            else:
-                await response.send(request)
-        finally:
-            del self._in_progress[request]
+        if isinstance(response, BufferedResponse):
+            request.respond(response)
+        else:
+            await response.send(request)
 
     async def _refusal(
         self, request: Request, api: AnyApi, error: WaypostError

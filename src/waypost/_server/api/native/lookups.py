@@ -190,7 +190,7 @@ async def _texts_under(prefix: str, features: Features, reads: ReadView) -> dict
                 )
             texts[pair.key] = pair.value.decode(errors="replace")
 
-    features.keys.note_read(prefix, PRINCIPAL.get())
+    features.keys.note_prefix_read(prefix)
     return texts
 
 

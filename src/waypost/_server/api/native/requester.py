@@ -14,7 +14,12 @@ from waypost._server.features.access.service_certificates import name_and_stamp
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import WATCHED
-from waypost._server.registry.auth.principals import PRINCIPAL, PROTOCOL, Principal, principal_of
+from waypost._server.registry.auth.principals import (
+    PROTOCOL,
+    Principal,
+    principal_of,
+    using_principal,
+)
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.chunking import pause
@@ -145,12 +150,12 @@ class Requester:
         client_info.add_bytes(WATCHED, held_bytes)  # Tasks share a memory limit with watches.
 
         async def run() -> None:
-            PRINCIPAL.set(self.principal)
             PROTOCOL.set(NATIVE)
             ACCOUNT.set(client_info.account)
             try:
-                await pause(Priority.URGENT if is_urgent else Priority.INPUT)
-                self.connection.send(kind, frame_id, wire.encode(await work()))
+                with using_principal(self.principal):
+                    await pause(Priority.URGENT if is_urgent else Priority.INPUT)
+                    self.connection.send(kind, frame_id, wire.encode(await work()))
             except WaypostError as error:
                 self.connection.fault(frame_id, error)
             finally:

@@ -346,7 +346,7 @@ class ProtectionProblems:
                 behind[key] = before.get(key, self._reviewed_ns)
         return behind
 
-    def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+    def _problems(self, shows: Shows, _: Shows | None) -> Iterator[NodeProblem]:
         notes = {service: note for service, note in self._overdue.items() if shows(service)}
         yield from per_service("CredentialEnding", "error", "mutual TLS", _OVERDUE, notes)
 

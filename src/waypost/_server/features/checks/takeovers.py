@@ -539,7 +539,7 @@ class TakeoverGuard:
         if commands:
             await node.write_own(commands)
 
-    def _problems(self, shows: Shows, _is_private: bool) -> Iterable[NodeProblem]:
+    def _problems(self, shows: Shows, _: Shows | None) -> Iterable[NodeProblem]:
         if self._node.is_cut_off:
             return []
 

@@ -285,14 +285,16 @@ class Diagnostics:
         crash = self._missing.crash_of(service)
         declared = self._node.catalog.declarations.services.get(service)
         may_inspect = principal_may_inspect(service)
-        called_by = visible_identities(self._node).name_of(self._missing.caller_of(service))
+        identities = visible_identities(self._node)
+        called_by = identities.name_of(self._missing.caller_of(service))
+        shows_identity = identities.shows if may_inspect else None
 
         return ServiceDetails(
             health=health,
             declared=declared.anonymous() if declared else None,
             crashed_id=crash.id if crash else "",
             called_by=called_by if may_inspect else "",
-            problems=self._node.problems.of_service(service, with_private=may_inspect),
+            problems=self._node.problems.of_service(service, shows_identity),
             may_inspect=may_inspect,
             versions=await self._rollouts.versions(service),
             mtls=await self._protection_of(service),

@@ -293,7 +293,7 @@ class ProgramStates:
     def _now_ms(self) -> int:
         return self._node.writes.cluster_ms(self._node.clock())
 
-    def _problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+    def _problems(self, shows: Shows, _: Shows | None) -> Iterator[NodeProblem]:
         if self._node.is_cut_off or not self._faulty:
             return
 

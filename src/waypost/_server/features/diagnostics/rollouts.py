@@ -100,7 +100,7 @@ class RolloutSurvey:
         fleet = await in_slices(self._controller.fleet_of(service))
         return versions_of(self._node.catalog.rule_of(service), fleet)
 
-    def problems(self, shows: Shows, _with_private: bool) -> Iterator[NodeProblem]:
+    def problems(self, shows: Shows, _: Shows | None) -> Iterator[NodeProblem]:
         if self._node.is_cut_off:
             return
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 import waypost
+from tests.support.access import act_for
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.rest.harness import RestHarness, path_of
@@ -24,7 +25,7 @@ from waypost._base.protocol.reports.traffic import Counts
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.traffic.slots import SLOT_S, Reporter
-from waypost._server.registry.auth.principals import PRINCIPAL, principal_of
+from waypost._server.registry.auth.principals import principal_of
 
 
 @pytest.mark.slow
@@ -136,7 +137,7 @@ async def test_audit_pages_continue_where_the_last_one_ended(tmp_path: Path) -> 
     async with running_server(NodeConfig(data_dir=str(tmp_path))) as server:
         allow = AccessRequest("allow", "ann", Grants(keys=("*",)), sha256_of(token))
         await server.features.identities.handle(allow)
-        PRINCIPAL.set(principal_of(server.node, token))
+        act_for(principal_of(server.node, token))
         for name in "abcde":
             await server.features.keys.put(PutKey(f"/{name}", b""))
 

@@ -118,7 +118,7 @@ async def test_problems_have_a_service_and_a_command_and_are_bounded() -> None:
     async with running_server() as server:
         for name in "a", "b/web", *"cdefg":
             await server.register(name, "1", health="critical")
-        await wait_until(lambda: server.node.problems.of_service("g", with_private=False))
+        await wait_until(lambda: server.node.problems.of_service("g"))
         first, second, *_, others = problems = server.node.problems.current()
 
     assert (first.service, first.command) == ("a", "waypost describe /a")

@@ -113,7 +113,7 @@ async def test_tenant_adds_few_names_and_sees_only_its_own(tmp_path: Path) -> No
         report_calls(server, "shop", "ratings")
 
         await wait_until(lambda: "called" in problems(server))
-        await wait_until(lambda: server.node.problems.of_service("ratings", with_private=False))
+        await wait_until(lambda: server.node.problems.of_service("ratings"))
         down = await states(server)
         assert len(down) == missing.CALLED_PER_TENANT_MAX + 1
         async with waypost.connect(connection_string_for(server, token), cache_dir=None) as client:

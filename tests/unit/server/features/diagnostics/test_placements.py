@@ -429,7 +429,7 @@ async def test_crash_of_a_deployed_service_points_to_its_log(server: LocalServer
     await write(server, api, Deregister("api", api.instance.id, crash="exited"))
     await advance(3)
 
-    [problem] = server.node.problems.of_service("api", with_private=False)
+    [problem] = server.node.problems.of_service("api")
 
     assert "'waypost logs /api'" in problem.message
     assert "deregister" not in problem.message

@@ -111,9 +111,9 @@ async def test_busy_service_rests_without_delaying_the_problem_of_another(
             await asyncio.sleep(0.25)
 
         assert judged(judge).count("busy") == 1
-        assert server.node.problems.of_service("web", with_private=False)
+        assert server.node.problems.of_service("web")
 
         await server.register("busy", "i0", health="critical")
         await asyncio.sleep(5)
 
-        assert server.node.problems.of_service("busy", with_private=False)
+        assert server.node.problems.of_service("busy")

@@ -89,16 +89,16 @@ async def test_outage_ends_with_the_registration(server: LocalServer) -> None:
 
     await server.register("web", "first")
 
-    assert not server.node.problems.of_service("web", with_private=False)
+    assert not server.node.problems.of_service("web")
 
 
 async def test_instance_that_returns_is_no_longer_reported_as_lost(server: LocalServer) -> None:
     await fall_silent(server, Expire)
-    await wait_until(lambda: server.node.problems.of_service("web", with_private=False))
+    await wait_until(lambda: server.node.problems.of_service("web"))
 
     await server.register("web", "silent")
 
-    assert not server.node.problems.of_service("web", with_private=False)
+    assert not server.node.problems.of_service("web")
 
 
 async def test_deregistration_retires_an_expired_service(server: LocalServer) -> None:
@@ -107,7 +107,7 @@ async def test_deregistration_retires_an_expired_service(server: LocalServer) ->
     await expect(server, CRASHED)
     await server.registry.write([Deregister("web", "silent")])
     # No instance has changed, so only the next survey notices this.
-    await wait_until(lambda: not server.node.problems.of_service("web", with_private=False))
+    await wait_until(lambda: not server.node.problems.of_service("web"))
 
 
 async def test_expiry_of_a_drained_instance_is_a_clean_stop(server: LocalServer) -> None:

@@ -68,7 +68,7 @@ async def test_every_node_names_a_failing_instance_until_it_restarts(tmp_path: P
         report(first, "web", a="", b="500")
         await asyncio.sleep(3)
         for server in cluster.up.values():
-            (problem,) = server.node.problems.of_service("web", with_private=False)
+            (problem,) = server.node.problems.of_service("web")
             assert problem.is_failure
             assert "Instance b on machine-b fails many of its calls (status 500)" in problem.message
 
@@ -76,7 +76,7 @@ async def test_every_node_names_a_failing_instance_until_it_restarts(tmp_path: P
         await first.register("web", "b")
         await asyncio.sleep(3)
         for server in cluster.up.values():
-            assert not server.node.problems.of_service("web", with_private=False)
+            assert not server.node.problems.of_service("web")
 
 
 @pytest.mark.parametrize("status", ["500", "timeout", "connect"])
@@ -132,7 +132,7 @@ async def test_rejected_version_does_not_count_toward_the_minimum() -> None:
 
         await server.registry.write([SetRouting("web", RoutingRule(rejected=("2",)), cas=0)])
         assert await state(server) == "degraded"
-        problem, _rollback = server.node.problems.of_service("web", with_private=False)
+        problem, _rollback = server.node.problems.of_service("web")
         assert "a rejected version do not count (1)" in problem.message
 
         await server.register("web", "c", version="1")
@@ -172,7 +172,7 @@ async def test_slow_crash_loop_lasts_between_the_crashes() -> None:
         await asyncio.sleep(360)
 
         assert await state(server) == "degraded"
-        (problem,) = server.node.problems.of_service("web", with_private=False)
+        (problem,) = server.node.problems.of_service("web")
         assert "keeps crashing (crashed: exit code 1)" in problem.message
 
 
