@@ -186,6 +186,27 @@ async def test_access_log_has_logins_refusals_and_key_reads(server: LocalServer)
     assert entries["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
 
 
+@pytest.mark.needs("consul")
+async def test_read_of_keys_outside_the_grants_is_logged_as_denied(server: LocalServer) -> None:
+    pay = bearer(await allow(server, "pay", keys_read=("config/pay/*",)))
+    await server.request("/v1/kv/secret/?recurse", 404, headers=pay)
+    await server.request("/v1/kv/config/orders/?keys", 404, headers=pay)
+    await server.request("/api/v1/keys?prefix=other/", headers=pay)
+    await server.request("/v1/kv/secret/a", 403, headers=pay)
+    for prefix in "config/", "config/pay/db/":
+        await server.request(f"/v1/kv/{prefix}?recurse", 404, headers=pay)
+
+    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.ACCESS_LOG)}
+
+    assert entries["pay", "read-key"] == ["/config/", "/config/pay/db/"]
+    assert entries["pay", "denied"] == [
+        "read the keys under 'secret/'",
+        "read the keys under 'config/orders/'",
+        "read the keys under 'other/'",
+        "GET /v1/kv/secret/a",
+    ]
+
+
 async def test_expiring_token_is_reported_to_client_and_operators(server: LocalServer) -> None:
     await administer(server, "allow", "ci", Grants(), sha256_of("its token"), 48 * 3_600_000)
     pay = bearer(await allow(server, "pay"))

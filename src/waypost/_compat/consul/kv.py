@@ -59,10 +59,9 @@ def pair_view(pair: Pair) -> PairView:
 async def get(call: Call) -> Response:
     """Read one key, all pairs under a prefix (``recurse``), or only their names (``keys``)."""
     query = call.query
-    prefix = call.full_key(call.rest)
-    call.features.keys.note_read(prefix)
-
     if "keys" in query or "recurse" in query:
+        prefix = call.full_key(call.rest)
+        call.features.keys.note_prefix_read(prefix)
         index = await call.read(PrefixTopic(call.reads, prefix))
         build = partial(_names if "keys" in query else _pairs, call)
         # An empty result is a 404, except for the list of all key names.
@@ -70,6 +69,7 @@ async def get(call: Call) -> Response:
         return await call.reply_shared(index, build, may_be_missing=may_be_missing)
 
     key = _key_of(call)
+    call.features.keys.note_read(key)
     index = await call.read(KeyTopic(call.reads, key))
     pair = call.reads.catalog.keys.find(key)
     if pair is None:

@@ -11,8 +11,8 @@ from typing import Final, assert_never
 
 import msgspec
 
-from waypost._base.protocol.access.identities import ANY_NAMESPACE
-from waypost._base.protocol.access.key_names import full_key, short_key
+from waypost._base.protocol.access.identities import ANY_NAMESPACE, Identity, key_patterns
+from waypost._base.protocol.access.key_names import full_key, quoted_key, short_key
 from waypost._base.protocol.check_validation import (
     validate_check,
     validate_check_id,
@@ -34,12 +34,14 @@ from waypost._base.protocol.native.commands import (
     ReadKey,
     Transact,
 )
+from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     Principal,
+    effective_identity,
     require,
     visible_identities,
 )
@@ -86,14 +88,30 @@ class KeyOperations:
 
     # Keys
 
-    def note_read(self, key: str, principal: Principal | None = None) -> None:
-        """Add an access log entry for a read of ``key``, by default for the current principal."""
-        principal = principal or PRINCIPAL.get()
+    def note_read(self, key: str) -> None:
+        """Add an access log entry for a read of ``key`` by the current principal.
+
+        A key outside the grants gets none, because its refusal is logged.
+        """
+        principal = PRINCIPAL.get()
+        if may(effective_identity(principal), ReadKey(key)):
+            self._note(principal, "read-key", key)
+
+    def note_prefix_read(self, prefix: str) -> None:
+        """Add an access log entry for a read of the keys under a prefix.
+
+        The read is logged as denied if the grants cover no such key, although it returns no error.
+        """
+        principal = PRINCIPAL.get()
+        if _may_read_some(effective_identity(principal), prefix):
+            self._note(principal, "read-key", prefix)
+        else:
+            self._note(principal, "denied", f"read the keys under {quoted_key(prefix)}")
+
+    def _note(self, principal: Principal | None, what: str, about: str) -> None:
         trail = self._node.audit_trail
         if principal is not None and trail is not None:
-            trail.saw(
-                principal.identity.name, "read-key", principal.protocol, principal.address, key
-            )
+            trail.saw(principal.identity.name, what, principal.protocol, principal.address, about)
 
     async def namespaces(self, start: str = "") -> AsyncIterator[str]:
         """Yield the namespaces with a key that the principal may read, in key order.
@@ -154,6 +172,10 @@ class KeyOperations:
     async def transact(self, operations: list[Operation]) -> tuple[Revision, Transacted]:
         """Run the operations atomically. Read-only transactions are served from local state."""
         self._validate_transaction(operations)
+        for operation in operations:
+            if isinstance(operation, ReadKey):
+                self.note_read(operation.key)
+
         puts = [operation for operation in operations if isinstance(operation, PutKey)]
         for put in puts:
             self._admit_put(put)
@@ -264,6 +286,18 @@ class KeyOperations:
                     f"share of the {limit >> 10} KiB of the key-value store. Delete some keys, or "
                     "restart every node with a larger --keys-max."
                 )
+
+
+def _may_read_some(identity: Identity, prefix: str) -> bool:
+    """Return True if an identity may read any of the keys that could have a prefix."""
+    grants = identity.grants
+    patterns = grants.keys + grants.keys_read
+    if "/" not in prefix:  # The prefix can span several namespaces.
+        return grants.admin or bool(patterns)
+
+    full_patterns = key_patterns(patterns, grants.namespace, prefix)
+    covers_a_part = any(pattern.startswith(prefix) for pattern in full_patterns)
+    return covers_a_part or may(identity, ReadKey(prefix, is_prefix=True))
 
 
 def _first_drops(pairs: list[Pair]) -> tuple[list[Command], int]:

@@ -79,7 +79,7 @@ async def list_keys(call: Call) -> Response:
     views = list[KeyView]()
     async for namespace in namespaces:
         prefix = full_key(call.query.one("prefix"), namespace)
-        keys.note_read(prefix)
+        keys.note_prefix_read(prefix)
         async for chunk in cooperatively(call.reads.catalog.keys.chunks_under(prefix, after)):
             for pair in chunk:
                 if len(views) == limit:
