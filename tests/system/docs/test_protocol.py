@@ -63,6 +63,7 @@ INTERNAL = {
     *(mutual_tls.Protection, mutual_tls.SeenCaller),
     *(applications.ApplicationRecord, applications.Departure),  # The page refers to their module.
     # Only nodes write these, so they never appear in a client's frame.
+    commands.AllOrNothing,
     commands.PurgeRevoked,
     commands.RemoveMachine,
     *(commands.ReapCheck, commands.RaiseVersion),

@@ -18,9 +18,10 @@ import msgspec
 V1: Final = 1  # The version of Waypost 1.0, and of any log that contains no `RaiseVersion` command.
 V2: Final = 2  # The version of Waypost 1.1.
 V3: Final = 3  # The version of Waypost 1.2.
+V4: Final = 4  # The version of Waypost 1.3.
 
 # The highest cluster version that this build supports. New clusters start with this version.
-NEWEST: Final = V3
+NEWEST: Final = V4
 
 
 class Build(msgspec.Struct, frozen=True, gc=False):

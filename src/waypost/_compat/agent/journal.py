@@ -24,6 +24,7 @@ from waypost._compat.consul.agent_services import NODE_MAINTENANCE
 from waypost._compat.consul.bodies import decode
 from waypost._compat.consul.check_forms import CheckForm, read_check
 from waypost._compat.consul.check_view import MAINTENANCE
+from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.names import qualified_id
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.service_forms import ServiceForm, inline_checks, validate_service_form
@@ -31,6 +32,7 @@ from waypost._server.indexes import discard_from
 from waypost._server.pki.private_files import replace_private
 from waypost._server.tenants import SharedLimit, describe, tenant_of
 from waypost.errors import CorruptData, Overloaded
+from waypost.model._limits import CHECKS_PER_OWNER_MAX
 
 _ENTRY_BYTES: Final = 512
 
@@ -153,7 +155,15 @@ def _without_body(request: Request) -> Request:
 
 def validate_checks(entry: Entry) -> None:
     """Raise ``ConsulError`` if the registry would reject a check in a registration."""
-    for _, form in checks_of(entry):
+    checks = checks_of(entry)
+    if len(checks) > CHECKS_PER_OWNER_MAX:
+        raise ConsulError(
+            400,
+            f"The service has {len(checks)} checks, but the limit is {CHECKS_PER_OWNER_MAX}. "
+            "Register fewer checks.",
+        )
+
+    for _, form in checks:
         # Only the form is validated, so the other arguments are placeholders.
         read_check(form, check_id="check", name="", alias="service/instance")
 

@@ -1,6 +1,6 @@
 """Handlers for the endpoints under ``/v1/agent`` that change a service or the node, or remove it.
 
-A service is written in a single log entry together with its node and its checks.
+A service is written together with its node and its checks, or not at all.
 
 A Nomad client with the ``nomad`` grant may remove the services of the jobs on its machine, and may
 register them again. ``with_job_permission`` and ``acting_as_job`` give it those permissions.
@@ -109,13 +109,15 @@ async def _register_service(call: Call, agent: Agent, want: WantedService) -> No
 
     register = Register(instance)
     parent = CheckParent(service=want.service, instance_id=instance_id)
-    commands = [*_node_commands(agent, address), register]
-    commands += _put_checks(call, agent, want, forms, parent, stored_checks)
+    # Each removal comes before its replacement, which may need its room in the quota.
+    commands = _node_commands(agent, address)
+    commands += remove_same_id(catalog, agent.node, want)
+    commands.append(register)
     if call.query.is_set("replace-existing-checks"):
         sent_ids = {check_id for check_id, _ in forms}
         obsolete_ids = stored_checks.keys() - sent_ids
         commands += [DropCheck(*parent, check_id) for check_id in sorted(obsolete_ids)]
-    commands += remove_same_id(catalog, agent.node, want)
+    commands += _put_checks(call, agent, want, forms, parent, stored_checks)
 
     if agent.is_nomad:
         await _write_for_nomad(call, agent, want, instance, commands)

@@ -33,6 +33,7 @@ from waypost._server.api.http_server.router import Route, Router
 from waypost._server.api.http_server.tokens import query_token, sent_token
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import MISSING_TOKEN, PROTOCOL
+from waypost._server.registry.views.filtered import grants_revision
 from waypost._server.registry.views.interface import ReadView
 from waypost.errors import Overloaded, Unauthenticated, WaypostError
 
@@ -108,7 +109,10 @@ class ConsulApi(HttpApi[Route[Handler]]):
         if body is None:
             return None
 
-        headers = read_headers(reads, service_index(reads.catalog, name))
+        of_grants = grants_revision(
+            self._features.registry.node.catalog, request.client.info.principal
+        )
+        headers = read_headers(reads, max(service_index(reads.catalog, name), of_grants))
         return BufferedResponse(200, [*headers, (b"content-type", JSON)], body)
 
     def close(self) -> None:

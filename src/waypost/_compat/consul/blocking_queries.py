@@ -18,6 +18,9 @@ client start over.
 An empty result carries the current revision as its index. That is at least the revision of any
 deletion, so no tombstones are needed.
 
+Grants decide what a response shows, so a change of the client's grants counts as a change of the
+topic (see ``WithGrants``).
+
 A service with instances at other sites is an exception, because no single revision orders its
 changes. It has a *timed index* instead, which ``spill_over`` builds from a time and a checksum.
 Timed indexes are at least ``TIMED``, and smaller ones are revisions. A query never waits for the
@@ -31,6 +34,8 @@ Source: Consul's documentation of blocking queries, and ``agent/blockingquery``.
 import asyncio
 from collections.abc import Callable
 from typing import Final, Protocol
+
+import msgspec
 
 from waypost._base.os.rng import random
 from waypost._server.api.http_server.request import ClientGone, Request
@@ -96,6 +101,23 @@ class Constant:
 
 
 CONSTANT: Final = Constant()
+
+
+class WithGrants(msgspec.Struct, frozen=True):
+    """A topic that also changes at the revision of the client's grants."""
+
+    data: Topic
+    grants_revision: Revision
+
+    def index(self) -> Revision:
+        return max(self.data.index(), self.grants_revision)
+
+    def has_changed(self, since: Revision) -> bool:
+        return self.grants_revision > since or self.data.has_changed(since)
+
+    def watch(self, wake: Wake) -> Callable[[], None]:
+        # The server restarts a waiting query when its client's grants change.
+        return self.data.watch(wake)
 
 
 class Waits:

@@ -13,16 +13,16 @@ import msgspec
 from waypost._base.net.ip import is_loopback
 from waypost._base.protocol.access.key_names import full_key
 from waypost._base.protocol.health_checks import NodeName
-from waypost._base.protocol.native.commands import CheckCommand, Command, Sweep
+from waypost._base.protocol.native.commands import CheckCommand, Command, Sweep, all_or_nothing
 from waypost._base.protocol.native.wire import Resolve
-from waypost._compat.consul.blocking_queries import Topic
+from waypost._compat.consul.blocking_queries import Topic, WithGrants
 from waypost._compat.consul.bodies import decode
 from waypost._compat.consul.catalog_view import CatalogView
 from waypost._compat.consul.errors import ConsulError
 from waypost._compat.consul.filters import Test, match_all, parse
 from waypost._compat.consul.query import ConsulQuery
 from waypost._compat.consul.state import ConsulState
-from waypost._compat.consul.topics import DigestTable
+from waypost._compat.consul.topics import DigestTable, KeyTopic, Table
 from waypost._server.api.http_server.app import Response, compacted, response_of
 from waypost._server.api.http_server.request import Request
 from waypost._server.api.http_server.responses import BufferedResponse, Header, Headers
@@ -34,17 +34,11 @@ from waypost._server.registry.auth.principals import PRINCIPAL, identity_name
 from waypost._server.registry.namespaces import is_listed
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.reads.shared import Version
+from waypost._server.registry.views.filtered import grants_revision
 from waypost._server.registry.views.interface import ReadView
-from waypost._server.registry.writes.errors import unwrap
+from waypost._server.registry.writes.errors import require_applied, unwrap
 from waypost._server.runtime.chunking import json_array, sorted_cooperatively
-from waypost.errors import (
-    TooStale,
-    Unavailable,
-    UnknownCheck,
-    UnknownInstance,
-    UnknownNode,
-    UnknownService,
-)
+from waypost.errors import TooStale, Unavailable
 from waypost.model import PLAIN_QUERY, Revision, ServiceName
 
 JSON: Final = b"application/json"
@@ -56,7 +50,6 @@ LEADER_AGE_MS_MAX: Final = 500
 # The maximum data age reported in response headers. Clients convert the age to nanoseconds in a
 # 64-bit integer, which a larger value could overflow.
 AGE_S_MAX: Final = 365 * 24 * 3600
-_MISSING: Final = (UnknownService, UnknownInstance, UnknownCheck, UnknownNode)
 
 
 Build = Callable[[], Awaitable[list[bytes]]]  # Builds the JSON body of a response, in parts.
@@ -129,6 +122,10 @@ class Call(msgspec.Struct):
         return is_listed(service, self.namespace) and self.reads.catalog.shows(service)
 
     @property
+    def grants_revision(self) -> Revision:
+        return grants_revision(self.registry.node.catalog, PRINCIPAL.get())
+
+    @property
     def scripts_on(self) -> NodeName:
         """This node's name if the client may add script checks, otherwise an empty string.
 
@@ -173,11 +170,21 @@ class Call(msgspec.Struct):
             with contextlib.suppress(Unavailable):
                 await self.registry.node.write_own([Sweep()])
 
-        index = await self.hold(topic, since, wait_s)
+        # Another site's revisions cannot be compared with that of the grants. Their sum grows with
+        # both. A ``SpillTopic`` adds the two in the same way.
+        offset = 0
+        if self.state.is_remote:
+            offset = self.grants_revision if isinstance(topic, Table) else 0
+        # Clients use the index of a key as its ``ModifyIndex``. The grants cannot filter that
+        # response, but a new namespace, which restarts the request, selects another key.
+        elif self.request.is_repeated or not isinstance(topic, KeyTopic):
+            topic = WithGrants(topic, self.grants_revision)
+
+        index = await self.hold(topic, max(since - offset, 0), wait_s)
         # The data may have become stale while the query was blocked, so check again.
         if since and query.consistency != "default":
             await self._make_fresh()
-        return max(index, topic.index())
+        return max(index, topic.index()) + offset
 
     async def read_digests(self, table: DigestTable[Any]) -> Revision:
         """Run a blocking query on a table, and return the index for the response.
@@ -220,13 +227,11 @@ class Call(msgspec.Struct):
         ignore_missing: bool = False,
         validated: Command | None = None,
     ) -> Revision:
-        """Commit the commands as one log entry, and wait until this node has applied it.
-
-        Raise the error of the first command that failed.
+        """Commit all of the commands or none, and wait until this node has applied them.
 
         Args:
-            ignore_missing: Whether to ignore errors about services, instances, checks and nodes
-                that no longer exist.
+            ignore_missing: Whether a removal succeeds if its target no longer exists. It always
+                does if it is one of several commands.
             validated: An item of ``commands`` whose fields the caller has already validated.
         """
         if not commands:
@@ -236,15 +241,12 @@ class Call(msgspec.Struct):
             if command is not validated and isinstance(command, CheckCommand):
                 validate_check_command(command, self.scripts_on)
 
-        done = await self.registry.submit(commands, validated)
-        for outcome in done.outcomes:
-            if type(outcome) is int:
-                continue  # An integer means success.
-            try:
-                unwrap(outcome)  # This raises the command's error.
-            except _MISSING:
-                if not ignore_missing:
-                    raise
+        write = all_or_nothing(commands)
+        done = await self.registry.submit(write, validated)
+        if ignore_missing or len(commands) > 1:
+            require_applied(write, done.outcomes)
+        else:
+            unwrap(done.outcomes[0])
 
         if done.revision > self.reads.revision:
             await self.wait_until_applied(done.revision)

@@ -219,7 +219,7 @@ async def _read_here_or_across_sites(call: Call, name: str) -> ServiceRead:
     if has_sites and not names_datacenter and not is_built_in:
         return await _read_across_sites(call, name)
 
-    index = await call.read(call.state.topic_at_site(name, call.query.index))
+    index = await call.read(call.state.topic_at_site(name, call.query.index, call.grants_revision))
     return ServiceRead(index, name, [call.state])
 
 
@@ -228,7 +228,7 @@ async def _read_across_sites(call: Call, name: str) -> ServiceRead:
     here = call.state
     query = call.query
     across = call.reads.across_sites()
-    topic = here.topic_across_sites(name, query.index)
+    topic = here.topic_across_sites(name, query.index, call.grants_revision)
     if query.consistency == "consistent":
         await across.catch_up(name)
     index = await call.read(topic)

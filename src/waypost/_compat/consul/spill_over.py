@@ -72,6 +72,7 @@ class SpillTopic(msgspec.Struct, eq=False):
     name: ServiceName
     here: Topic  # The topic for the local instances.
     since: Revision  # The index that the client sent.
+    grants_revision: Revision
 
     def _is_timed(self) -> bool:
         """Return True if the service needs a timed index, or the client or this node has one."""
@@ -82,7 +83,8 @@ class SpillTopic(msgspec.Struct, eq=False):
         if not self._is_timed():
             return self.here.index()
 
-        index = self._timed_index()
+        # The sum grows with both parts, and new grants give it another checksum.
+        index = self._timed_index() + self.grants_revision
         checksum = _checksum_in(index)
         if self.since >= TIMED and _checksum_in(self.since) == checksum:
             # The client is up to date. Its index may still contain a different timestamp, assigned

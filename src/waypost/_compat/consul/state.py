@@ -74,8 +74,8 @@ class ConsulState:
         self.by_failing = InstanceIndex(reads, _failing_of)
 
         remote_sites = reads.site_names[1:]  # The first name is that of the local site.
-        self._is_remote = datacenter in remote_sites
-        sites = () if self._is_remote else remote_sites
+        self.is_remote = datacenter in remote_sites
+        sites = () if self.is_remote else remote_sites
         # The state of each remote datacenter, by name. Only the local state has entries.
         self.sites: dict[str, ConsulState] = {
             name: ConsulState(reads.at_site(name), address, name, nomad_history) for name in sites
@@ -101,7 +101,7 @@ class ConsulState:
 
     def servers(self) -> list[tuple[str, str]]:
         """Return the name and native address of each registry server, sorted by name."""
-        if self._is_remote:
+        if self.is_remote:
             return []
         return self.reads.servers() or [(self.reads.name, self.address)]
 
@@ -180,7 +180,7 @@ class ConsulState:
             return Version(revision=catalog.revision, state=self.servers())
 
         revision = max(service_index(catalog, service), catalog.nodes.revision)
-        if self._is_remote:
+        if self.is_remote:
             # Require an exact match, because the revisions of a remote site decrease if that site
             # is restored from a backup.
             return Version(revision=revision, state=revision)
@@ -197,7 +197,9 @@ class ConsulState:
         self.reads.catalog.service(service)  # This lookup only checks the permission.
         return self._services.topic(service)
 
-    def topic_at_site(self, service: ServiceName, since: Revision) -> Topic:
+    def topic_at_site(
+        self, service: ServiceName, since: Revision, grants_revision: Revision
+    ) -> Topic:
         """Return the blocking-query topic for a service in this datacenter.
 
         If the datacenter is a remote site, the topic uses time-based indexes. Revisions are
@@ -205,19 +207,23 @@ class ConsulState:
         after the remote site has been restored or has lost its data.
         """
         topic = self.topic(service)
-        if not self._is_remote or service == OWN_SERVICE:
+        if not self.is_remote or service == OWN_SERVICE:
             return topic
         name = service + AT_SITE + self.datacenter
-        return SpillTopic(self.reads, self.timed_indexes, name, topic, since)
+        return SpillTopic(self.reads, self.timed_indexes, name, topic, since, grants_revision)
 
-    def topic_across_sites(self, name: ServiceName, since: Revision) -> Topic:
+    def topic_across_sites(
+        self, name: ServiceName, since: Revision, grants_revision: Revision
+    ) -> Topic:
         """Return the topic of a name that may *spill over*, or use instances at other sites.
 
         ``since`` is the index that the client has sent.
         """
         # Check access now, so that a denied request fails before it blocks.
         self.reads.locate(name)
-        return SpillTopic(self.reads, self.timed_indexes, name, self._services.topic(name), since)
+        return SpillTopic(
+            self.reads, self.timed_indexes, name, self._services.topic(name), since, grants_revision
+        )
 
 
 async def _only_visible(catalog: CatalogReader, records: Iterable[Record]) -> list[Record]:

@@ -37,6 +37,7 @@ from waypost._compat.eureka.encoding import (
     is_worth_compressing,
     read_posted_instance,
 )
+from waypost._compat.eureka.grant_changes import GrantChanges
 from waypost._compat.eureka.instances import dirty_ms_of, instance_of, own_meta, ttl_ms_of
 from waypost._compat.eureka.names import id_of, service_of
 from waypost._compat.eureka.statuses import health_of, health_with_override, override_of
@@ -47,7 +48,12 @@ from waypost._server.api.http_server.responses import BufferedResponse
 from waypost._server.api.http_server.router import Route, Router, with_heads
 from waypost._server.api.http_server.validation import query_pairs, sender_of
 from waypost._server.features.container import Features
-from waypost._server.registry.auth.principals import note_listing, require
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    effective_identity,
+    note_listing,
+    require,
+)
 from waypost._server.registry.namespaces import full_name
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.locks import KeyLocks
@@ -158,10 +164,12 @@ class EurekaApi(HttpApi[Route[Handler]]):
         self._views = ViewSelector(self.reads) if views is None else views
         # A lock for each instance whose registration is in progress on this node.
         self._registering = KeyLocks()
+        self._grant_changes = GrantChanges()
 
     def filtered_for(self, reads: ReadView) -> EurekaApi:
         filtered = EurekaApi(self.features, reads, ViewSelector(reads, unfiltered=self._views))
         filtered._registering = self._registering
+        filtered._grant_changes = self._grant_changes
         return filtered
 
     def path_of(self, request: Request) -> str:
@@ -225,6 +233,12 @@ class EurekaApi(HttpApi[Route[Handler]]):
         if listing == "delta":
             await self.registry.node.freshness.require_majority()
         note_listing()
+
+        identity = effective_identity(PRINCIPAL.get())
+        now_ms = self.registry.node.clock() // 1_000_000
+        if self._grant_changes.is_recent(identity, now_ms) and listing == "delta":
+            listing = "full-delta"
+
         view = self._views.most_shared_view(self._regions(request), request.namespace)
         body = await view.encoded(listing, form, gzip=gzip)
         return ChunkedResponse(body, _MEDIA[form], [_GZIPPED] if gzip else [])
@@ -292,14 +306,16 @@ class EurekaApi(HttpApi[Route[Handler]]):
         override = override_to_keep(existing, info)
         health, why, cause = health_with_override(info.status, override)
 
+        # An instance that has begun a drain by reporting OUT_OF_SERVICE ends it by another status.
         was_self_disabled = existing is not None and existing.cause == _CAUSE_SELF_DISABLED
-        if was_self_disabled and health != "draining":
-            # The instance started a drain by reporting OUT_OF_SERVICE, and now reports another
-            # status. Registering again does not end a drain, so end it explicitly.
-            await self.registry.set_health(instance.service, instance.id, health, why, cause=cause)
-
         await self.registry.register(
-            instance, ttl_ms=ttl_ms_of(info), health=health, why=why, cause=cause, sender=sender
+            instance,
+            ttl_ms=ttl_ms_of(info),
+            health=health,
+            why=why,
+            cause=cause,
+            sender=sender,
+            ends_drain=was_self_disabled and health != "draining",
         )
 
     async def _heartbeat(self, request: Request, app: str, instance: str) -> Response:

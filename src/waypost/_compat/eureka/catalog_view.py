@@ -63,7 +63,8 @@ _ACTIONS: Final[dict[ChangeKind, Action]] = {
     "down": "DELETED",
 }
 
-Listing = Literal["all", "delta"]
+# A "full-delta" is a delta that lists every instance as added.
+Listing = Literal["all", "delta", "full-delta"]
 WITHOUT_NAMESPACE: Final = "/"  # The value that selects only the services that are in no namespace.
 
 NO_REGIONS: Final = frozenset[str]()
@@ -168,7 +169,7 @@ class CatalogView:
         self._reads.require_providers()
 
         async def build() -> tuple[list[bytes], int]:
-            body = await (self._all(form) if listing == "all" else self._delta(form))
+            body = await (self._all(form) if listing == "all" else self._delta(form, listing))
             body = await compress(body) if gzip else body
             return body, sum(map(len, body))
 
@@ -187,7 +188,7 @@ class CatalogView:
             parts.append(await rendered.application(form))
         return await encode_applications(revision, counts, parts, form)
 
-    async def _delta(self, form: Form) -> list[bytes]:
+    async def _delta(self, form: Form, listing: Listing) -> list[bytes]:
         revision = self._reads.catalog.revision
         counts = Counter[Status]()
         applications: dict[ServiceName, ApplicationView] = {}
@@ -197,7 +198,8 @@ class CatalogView:
 
         catalog = self._reads.catalog
         history = catalog.history.at_or_after(catalog.now_ms - WINDOW_MS)
-        if history is None:  # The history does not cover the whole window.
+        # The history is None if it does not cover the whole window.
+        if history is None or listing == "full-delta":
             entries: Iterable[DeltaEntry] = all_as_added(applications)
         else:
             entries = await recent_changes(history, applications, catalog.now_ms)

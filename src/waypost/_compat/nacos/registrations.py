@@ -21,7 +21,13 @@ from msgspec.structs import replace
 
 from waypost._base.net.host_port import join_host_port
 from waypost._base.protocol.health_checks import Check
-from waypost._base.protocol.native.commands import Command, Deregister, Register, SetHealth
+from waypost._base.protocol.native.commands import (
+    Command,
+    Deregister,
+    Register,
+    SetHealth,
+    all_or_nothing,
+)
 from waypost._compat.nacos.host_finder import HostFinder, claimant_in
 from waypost._compat.nacos.instances import (
     BEAT_MS,
@@ -39,7 +45,7 @@ from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import require
 from waypost._server.registry.node import Node
-from waypost._server.registry.writes.errors import unwrap
+from waypost._server.registry.writes.errors import require_applied
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, UnknownInstance, UnknownService, UnknownSession
 from waypost.model import NO_PORT, Instance, Record, ServiceName, SessionId
@@ -66,7 +72,7 @@ class Registrations:
     def single_write_commands(
         self, name: NacosName, host: Host, session: SessionId
     ) -> list[Command]:
-        """Return the commands that register an ephemeral host, or [] if it may need more writes."""
+        """Return the one command that registers an ephemeral host, or [] if it may need more."""
         # The shortcut below covers the two most frequent cases, for which one ``Register`` command
         # is enough. It searches the host's encoded record (row), because decoding is slower.
         usual_service = self._node.catalog.services.by_name.get(name.plain or name.hashed)
@@ -82,7 +88,8 @@ class Registrations:
 
         before = self._finder.find(name, host)
         service = self._finder.service_of(name) if before is None else before.instance.service
-        return _register_commands(name, host, service, before, session) if service else []
+        commands = _register_commands(name, host, service, before, session) if service else []
+        return commands if len(commands) == 1 else []
 
     async def register(self, name: NacosName, host: Host, session: SessionId, sender: str) -> None:
         """Register a host.
@@ -98,9 +105,7 @@ class Registrations:
 
         # The plain name has no claimant yet. Register there, and then check which name claims it.
         await self._put(name, host, name.plain, session, sender)
-        claimant = claimant_in(self._node.catalog.services.by_name.get(name.plain))
-        if claimant not in (name, None):
-            # Another Nacos name was faster. Move to the hashed name, which cannot collide.
+        if self._has_lost_plain_name(name):
             await self._registry.deregister(name.plain, id_of(name, host))
             await self._put(name, host, name.hashed, session, sender)
 
@@ -148,29 +153,35 @@ class Registrations:
         # Convert the hosts to validate all of them before the first write. Their ids are the same
         # in either service.
         new_ids = {instance_of(name, host, name.hashed).id async for host in cooperatively(hosts)}
-        # If no Nacos name claims the plain name yet, register one host first. That decides the
-        # service for the whole batch.
-        if hosts and not self._finder.service_of(name):
-            await self.register(name, hosts[0], session, sender="")
-        service = self._finder.service_of(name) or name.plain
-
-        commands: list[Command] = []
-        async for host in cooperatively(hosts):
-            commands += _register_commands(
-                name, host, service, self._finder.find(name, host), session
-            )
-
         previous = self._instances_in_session(session)
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may still belong to
             # this client's earlier connection, whose session has gone silent.
+            service = self._finder.service_of(name) or name.plain
             previous += await self._silent_instances_at(service, sender)
-        for instance in previous:
-            if instance.id not in new_ids and name_of(instance) == name:
-                commands.append(Deregister(instance.service, instance.id))
 
+        # The removals come first, because the new hosts may need their room in the quota.
+        commands: list[Command] = [
+            Deregister(instance.service, instance.id)
+            for instance in previous
+            if instance.id not in new_ids and name_of(instance) == name
+        ]
+        claimed = self._finder.service_of(name)
+        async for host in cooperatively(hosts):
+            before = self._finder.find(name, host)
+            commands += _register_commands(name, host, claimed or name.plain, before, session)
         if commands:
             await self._write(commands)
+
+        if hosts and not claimed and self._has_lost_plain_name(name):
+            commands = [Deregister(name.plain, instance_id) for instance_id in sorted(new_ids)]
+            await self._write(commands)
+            await self.replace_all(name, hosts, session, sender)
+
+    def _has_lost_plain_name(self, name: NacosName) -> bool:
+        """Return True if another Nacos name was faster, so the hosts need the hashed name."""
+        claimant = claimant_in(self._node.catalog.services.by_name.get(name.plain))
+        return claimant not in (name, None)
 
     async def deregister(self, name: NacosName, host: Host) -> None:
         """Deregister a host.
@@ -285,14 +296,12 @@ class Registrations:
             cause=cause,
             checks=checks,
             sender=sender,
+            ends_drain=_is_enabled_again(before, host),
         )
-        if _is_enabled_again(before, host):
-            await self._registry.set_health(service, instance.id, health, why, cause=cause)
 
     async def _write(self, commands: list[Command]) -> None:
-        done = await self._registry.write(commands)
-        for outcome in done.outcomes:
-            unwrap(outcome)
+        write = all_or_nothing(commands)
+        require_applied(write, (await self._registry.write(write)).outcomes)
 
 
 def _register_commands(

@@ -11,11 +11,14 @@ from typing import Any, Final, cast, get_type_hints
 
 from waypost._base.protocol.native.commands import (
     ActFor,
+    AllOrNothing,
     Command,
+    GroupedCommand,
     LogBatch,
     Outcome,
     RaiseVersion,
     Refused,
+    Removal,
 )
 from waypost._base.protocol.versioned import as_of
 from waypost._base.protocol.versions import NEWEST, V2
@@ -39,7 +42,7 @@ from waypost._server.catalog.quotas import release_removed_keys, run_as_owner
 from waypost._server.catalog.routing import rules
 from waypost._server.catalog.snapshots import restores
 from waypost._server.catalog.state import Applied, Catalog
-from waypost.errors import Denied
+from waypost.errors import Denied, Invalid
 
 
 def apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
@@ -129,21 +132,15 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
         # them. This node must get the same result.
         commands = as_of(commands, catalog.version)
 
-    outcomes: list[Outcome] = []
     acts_for = commands[0] if commands else None
     if type(acts_for) is ActFor:
         refused = catalog.identities.refusal_if_changed(acts_for)
         commands = commands[1:]
         protocol = protocol or acts_for.protocol
         catalog.services.author = Author(protocol, acts_for.name, acts_for.address)
-        for command in commands:
-            run = COMMANDS[type(command)]
-            try:
-                outcomes.append(refused or run_as_owner(catalog, acts_for, command, run))
-            except MemoryError:
-                raise
-            except Exception as error:
-                raise FailedEntry(catalog.revision, [[acts_for, command]], error) from error
+        outcomes = (
+            _refuse(commands, refused) if refused else run_commands(catalog, acts_for, commands)
+        )
         catalog.applied.attributed.append((acts_for, commands, outcomes))
         return outcomes
 
@@ -151,16 +148,60 @@ def _run_part(catalog: Catalog, commands: list[Command], protocol: str) -> list[
     refused = None
     if catalog.identities.revision or catalog.trust.is_secured:
         refused = _anonymous_refusal(catalog, commands)
+    return _refuse(commands, refused) if refused else run_commands(catalog, None, commands)
 
-    for command in commands:
+
+def run_commands(
+    catalog: Catalog, acts_for: ActFor | None, commands: list[Command]
+) -> list[Outcome]:
+    """Run the commands of an authorized write, and return an outcome for each."""
+    outcomes: list[Outcome] = []
+    for position, command in enumerate(commands):
+        if position < len(outcomes):
+            continue  # The command was refused with its group.
+
+        if type(command) is AllOrNothing:
+            group = commands[position + 1 : position + 1 + command.count]
+            if refused := _refusal_of_group(catalog, acts_for, group):
+                outcomes += _refuse([command, *group], refused)
+                continue
+
         run = COMMANDS[type(command)]
         try:
-            outcomes.append(refused or run(catalog, command))
+            if acts_for is None:
+                outcomes.append(run(catalog, command))
+            else:
+                outcomes.append(run_as_owner(catalog, acts_for, command, run))
         except MemoryError:
             raise
         except Exception as error:
-            raise FailedEntry(catalog.revision, [[command]], error) from error
+            write = [command] if acts_for is None else [acts_for, command]
+            raise FailedEntry(catalog.revision, [write], error) from error
     return outcomes
+
+
+def _refusal_of_group(
+    catalog: Catalog, acts_for: ActFor | None, group: list[Command]
+) -> Refused | None:
+    """Run commands on a copy-on-write view of the catalog, and return the first refusal."""
+    # The view does not protect the tables that other commands change.
+    if not all(isinstance(command, GroupedCommand) for command in group):
+        return Refused(Invalid.code, "This command cannot be in a group. Write it by itself.")
+
+    outcomes = run_commands(catalog.overlaid(), acts_for, group)
+    for command, outcome in zip(group, outcomes, strict=True):
+        if isinstance(outcome, Refused) and not isinstance(command, Removal):
+            return outcome
+    return None
+
+
+def _begin_group(catalog: Catalog, command: AllOrNothing) -> Outcome:  # noqa: ARG001
+    """Do nothing, because ``run_commands`` has already tested the group."""
+    return 0
+
+
+def _refuse(commands: list[Command], refused: Refused) -> list[Outcome]:
+    return [refused] * len(commands)
 
 
 def _anonymous_refusal(catalog: Catalog, commands: list[Command]) -> Refused | None:
@@ -232,6 +273,7 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     trust.dismiss_node,
     restores.mark_restored,
     _raise_version,
+    _begin_group,
 )
 
 

@@ -391,7 +391,7 @@ class Catalog:
         self.keys.is_read = has_other_captures
 
     def overlaid(self) -> Catalog:
-        """Return a copy-on-write view of the catalog for the dry run of a transaction.
+        """Return a copy-on-write view of the catalog for the dry run of a transaction or a group.
 
         The view does not include keys or lock sessions.
         """
@@ -399,13 +399,14 @@ class Catalog:
         copy.revision = self.revision
         copy.now_ms = self.now_ms
         copy.serial = self.serial
-        copy.sessions = self.sessions
         copy.identities = self.identities
         copy.trust = self.trust
         copy.declarations = self.declarations
         copy.enforced = self.enforced
 
         copy.services = self.services.overlaid()
+        copy.sessions = self.sessions.overlaid()
+        copy.owners = self.owners.overlaid()
         copy.checks = self.checks.overlaid()
         copy.nodes = self.nodes.overlaid()
         copy.overrides = self.overrides.overlaid()

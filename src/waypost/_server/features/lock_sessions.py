@@ -17,6 +17,7 @@ from waypost._base.protocol.native.commands import (
     Command,
     Detach,
     OpenLockSession,
+    Refused,
 )
 from waypost._server.catalog.access.session_ids import lock_session_id_of
 from waypost._server.catalog.keys.lock_sessions import (
@@ -28,6 +29,7 @@ from waypost._server.catalog.keys.lock_sessions import (
 from waypost._server.catalog.tables.lock_sessions import LockSession, bound_check
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.operations.registrations import end_if_unused
 from waypost._server.registry.reads.catalog_reader import nearest_check
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Invalid, Unavailable, UnknownLockSession, UnknownSession
@@ -75,7 +77,10 @@ class LockSessionOperations:
         # The write has created the lease even if the lock session could not be opened. Always track
         # the lease, because an untracked lease would never expire.
         if lease_ms:
-            self._track_lease(session, Attachment(unwrap(done.outcomes[0])), lease_ms)
+            attachment = Attachment(unwrap(done.outcomes[0]))
+            self._track_lease(session, attachment, lease_ms)
+            if isinstance(done.outcomes[-1], Refused):
+                await end_if_unused(node, session, attachment)
 
         unwrap(done.outcomes[-1])
         return done.revision, lock_session_id

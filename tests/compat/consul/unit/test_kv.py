@@ -174,7 +174,7 @@ async def test_total_size_of_keys_is_limited(server: LocalServer) -> None:
     await put(server, "old", bytes(2_000))
     node.settings = replace(node.settings, keys_bytes_max=node.catalog.keys.size + 1_000)
 
-    refused = await server.request("/v1/kv/k", 500, method="PUT", content=bytes(2_000))
+    refused = await server.request("/v1/kv/k", 400, method="PUT", content=bytes(2_000))
 
     assert "--keys-max" in refused.text
     assert await put(server, "old", bytes(1_999))  # A smaller value is always accepted.

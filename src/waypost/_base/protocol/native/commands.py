@@ -19,7 +19,7 @@ node is a machine on which instances run. Elsewhere, it is a server of the regis
 """
 
 from collections.abc import Sequence
-from typing import Any, Final, Literal, get_args
+from typing import Any, ClassVar, Final, Literal, get_args
 
 import msgspec
 
@@ -38,7 +38,7 @@ from waypost._base.protocol.native.declarations import (
     EntryKind,
 )
 from waypost._base.protocol.routing.rules import RoutingRule
-from waypost._base.protocol.versions import NEWEST
+from waypost._base.protocol.versions import NEWEST, V4
 from waypost.model import (
     Attachment,
     Cause,
@@ -828,6 +828,24 @@ class PutApplication(msgspec.Struct, frozen=True, array_like=True, tag=75, gc=Fa
 
 # Groups of commands
 
+
+class AllOrNothing(msgspec.Struct, frozen=True, array_like=True, tag=79, gc=False):
+    """Apply the next ``count`` commands of the write only if none of them is refused.
+
+    The command returns 0. Otherwise, it and the whole group return the first refusal. A ``Removal``
+    does not fail its group, because it is refused only if its target is already gone.
+    """
+
+    SINCE_VERSION: ClassVar[int] = V4
+
+    count: int
+
+
+Removal = Deregister | DropCheck | DropNode
+
+# The commands that may be in the group of an `AllOrNothing`.
+GroupedCommand = Attach | Register | RegisterChecked | SetHealth | PutCheck | PutNode | Removal
+
 # The commands with a `service` field that any client may send through `ClientCore.write`.
 ServiceCommand = Deregister | SetHealth | Override | SetRouting
 
@@ -855,6 +873,7 @@ Command = (
     | PutApplication
     | SetMutualTls
     | RecordRun
+    | AllOrNothing
     | ActFor
 )
 # The commands that a client may send. All other commands are created by nodes.
@@ -974,6 +993,14 @@ def cost_of(command: Command) -> int:
     if type(command) is Apply:
         return 1 + command.count
     return 2  # A ``PutCheck`` counts as a command with one check.
+
+
+def all_or_nothing(commands: list[Command]) -> list[Command]:
+    """Return a write that applies all of the commands or none."""
+    cannot_fail_partly = len(commands) == 1 or all(
+        isinstance(command, Removal) for command in commands
+    )
+    return commands if cannot_fail_partly else [AllOrNothing(len(commands)), *commands]
 
 
 def _array_head(count: int) -> bytes:

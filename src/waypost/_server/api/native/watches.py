@@ -34,6 +34,7 @@ from waypost._server.registry.auth.principals import (
 from waypost._server.registry.consumers import Consumer
 from waypost._server.registry.node import Node
 from waypost._server.registry.reads.watcher import ALL, ChangeBatch, Watcher, WatchOptions
+from waypost._server.registry.views.filtered import grants_revision
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.runtime.scheduler import scheduler
 from waypost.errors import Invalid, Overloaded, Unavailable
@@ -419,6 +420,8 @@ class NativeWatches:
         since = self._resume_at(request)
         if service != ALL:
             _require_sites(request, service, reads)
+        elif since < grants_revision(self._node.catalog, principal):
+            since = 0  # New grants can show or hide services that have not changed.
         self._require_room(watch_id)
 
         watch = self._add_watch(watch_id, request, service, principal, reads)

@@ -49,6 +49,7 @@ from waypost._server.registry.namespaces import full_name, is_listed
 from waypost._server.registry.operations.registrations import validate_incarnation
 from waypost._server.registry.reads.encodings import encodings
 from waypost._server.registry.reads.shared import Version
+from waypost._server.registry.views.filtered import grants_revision
 from waypost._server.registry.views.pull_watch import follow
 from waypost._server.runtime.chunking import cooperatively, in_slices, is_large, json_array, pause
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -360,7 +361,11 @@ async def watch(call: Call) -> EventStream:
     # watches would each be at a different revision, so the client would have no single event id to
     # resume from.
     only_service = next(iter(services)) if len(services) == 1 else ""
-    items = follow(call.reads.across_sites(), PRINCIPAL.get(), only_service, since, services)
+    principal = PRINCIPAL.get()
+    # New grants can show or hide services that have not changed, which only a snapshot conveys.
+    has_new_grants = since < grants_revision(call.registry.node.catalog, principal)
+    resume_at = 0 if has_new_grants and not only_service else since
+    items = follow(call.reads.across_sites(), principal, only_service, resume_at, services)
     first = await anext(items)  # An error is raised here, before the response has started.
     filter_by = frozenset[str]() if only_service else services  # An empty set filters nothing.
     return EventStream(

@@ -616,7 +616,8 @@ _SERVICE_OPERATIONS: Final = (
             "at any time, and arrives about every ten seconds on an idle stream. "
             "To resume, send the last event id in `since` or `Last-Event-ID`. "
             "The node then sends the missed changes, or a snapshot if it has discarded "
-            "them. A slow reader receives the latest state instead of every change, and "
+            "them. A stream of several services also gets a snapshot if the token's grants have "
+            "changed. A slow reader receives the latest state instead of every change, and "
             "is disconnected if it reads nothing for 30 seconds."
         ),
     ),

@@ -33,6 +33,7 @@ from waypost._base.protocol.access.trust_rules import rule_name_of
 from waypost._base.protocol.health_checks import NodeName, alias_target
 from waypost._base.protocol.native.commands import (
     ActFor,
+    AllOrNothing,
     Apply,
     Attach,
     CheckKey,
@@ -363,6 +364,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
         "destroy this lock session", lambda who, command: _may_use_lock_session(who, command.id)
     ),
     Transact: Rule(_TRANSACT, lambda who, command: all(may(who, op) for op in command.operations)),
+    AllOrNothing: Rule("group commands", lambda _who, _command: True),
     ReadKey: Rule(_TRANSACT, _may_read_key),
     CheckKey: Rule(_TRANSACT, _may_read_key),
     OnNode: Rule(_TRANSACT, _may_do_on_node),

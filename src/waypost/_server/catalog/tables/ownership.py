@@ -4,7 +4,7 @@ The subjects of a trust rule share its quota. A subject may use no more than it 
 others (see ``tenants.fair_room``), so a single subject can take about half of the quota.
 """
 
-from collections import Counter
+from copy import copy
 from typing import Final
 
 import msgspec
@@ -12,6 +12,7 @@ import msgspec
 from waypost._base.protocol.access.identities import Quota
 from waypost._base.protocol.health_checks import CheckKey
 from waypost._base.protocol.native.commands import Refused
+from waypost._server.catalog.tables.copy_on_write import overlay
 from waypost._server.indexes import add_count
 from waypost._server.tenants import describe, fair_room, tenant_of
 from waypost.errors import Rejected
@@ -76,14 +77,24 @@ class OwnerTable:
 
         self.totals: dict[str, Share] = {}  # The total usage of each identity that owns a resource.
 
-        # The resources of each identity, in the same order as in `owned`.
-        self._resources: dict[str, dict[Resource, None]] = {}
+        # The resources of each identity, in the same order as in `owned`. The values are True.
+        self._resources: dict[str, dict[Resource, bool]] = {}
 
         # The total of each tenant that has subjects. Any other tenant is a single identity.
         self._rule_totals: dict[str, Share] = {}
 
         # The usage of each tenant and kind in `_CAPPED`. See `held_by_tenant`.
-        self._by_kind = Counter[tuple[str, str]]()
+        self._by_kind = dict[tuple[str, str], int]()
+
+    def overlaid(self) -> OwnerTable:
+        """Return a copy-on-write view of the table for a dry run."""
+        view = OwnerTable()
+        view.owned = overlay(self.owned)
+        view.totals = overlay(self.totals, copy)
+        view._resources = overlay(self._resources, overlay)
+        view._rule_totals = overlay(self._rule_totals, copy)
+        view._by_kind = overlay(self._by_kind)
+        return view
 
     def total_of(self, name: str) -> Share:
         return self.totals.get(name) or Share(name)
@@ -101,7 +112,7 @@ class OwnerTable:
 
     def held_by_tenant(self, tenant: str, kind: str) -> int:
         """Return a tenant's bytes of keys, or its number of lock sessions or of nodes."""
-        return self._by_kind[tenant, kind]
+        return self._by_kind.get((tenant, kind), 0)
 
     def owns_any(self, name: str) -> bool:
         return bool(self._resources.get(name))
@@ -120,7 +131,7 @@ class OwnerTable:
             if owner not in self.totals:
                 self.totals[owner] = Share(owner)
                 self._resources[owner] = {}
-            self._resources[owner][resource] = None
+            self._resources[owner][resource] = True
 
         total = self.totals[owner]
         # Reuse one string object for the owner name in all entries, to save memory.

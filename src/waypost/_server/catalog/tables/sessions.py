@@ -91,6 +91,10 @@ class SessionTable:
         for shard in self.shards:
             yield from shard.values()
 
+    def overlaid(self) -> SessionTable:
+        """Return a view of the table for a dry run, which can attach sessions and use them."""
+        return _SessionOverlay(self)
+
     def find(self, session_id: SessionId) -> Session | None:
         return self.shards[crc32(session_id.encode()) % SHARDS].get(session_id)
 
@@ -156,6 +160,26 @@ class SessionTable:
         for capture in self.captures:
             capture.keep(number)
         return number
+
+
+class _SessionOverlay(SessionTable):
+    __slots__ = ("_attached", "_under")
+
+    def __init__(self, under: SessionTable) -> None:
+        super().__init__()
+        self._under = under
+        self._attached: dict[SessionId, Session] = {}
+
+    def find(self, session_id: SessionId) -> Session | None:
+        return self._attached.get(session_id) or self._under.find(session_id)
+
+    def put(self, session: Session) -> None:
+        self._attached[session.id] = session
+
+    def hold(
+        self, session: Session, name: ServiceName, instance_id: InstanceId, services: ServiceTable
+    ) -> None:
+        """Do nothing, because ``session.held`` is shared with the real table."""
 
 
 def shard_of(session_id: SessionId) -> int:

@@ -44,10 +44,16 @@ from waypost._base.protocol.health_checks import (
     is_live_agent,
 )
 from waypost._base.protocol.native import agent_wire, wire
-from waypost._base.protocol.native.commands import Command, PutCheck, PutNode, RemoveMachine
+from waypost._base.protocol.native.commands import (
+    Command,
+    PutCheck,
+    PutNode,
+    RemoveMachine,
+    all_or_nothing,
+)
 from waypost._server.registry.auth.principals import is_allowed, require_request
 from waypost._server.registry.operations.node_registry import NodeRegistry
-from waypost._server.registry.writes.errors import unwrap
+from waypost._server.registry.writes.errors import require_applied, unwrap
 from waypost.errors import Rejected, UnknownNode
 
 log = logging.getLogger("waypost.health_checks")
@@ -124,6 +130,7 @@ class Machines:
         self.require_free_name(report)
         await self._remove_predecessors(report)
 
+        commands: list[Command] = []
         is_new = not self._has_same_run_and_address(report)
         if is_new:
             check = Check(
@@ -134,20 +141,14 @@ class Machines:
                 external=_holder_of(report),
                 registered_from=report.address,
             )
-            # The catalog refuses this write if another agent has taken the name meanwhile.
-            await self._write(
-                PutCheck(
-                    service="",
-                    id="",
-                    node=report.name,
-                    check=check,
-                    status="passing",
-                    output=ALIVE_OUTPUT,
-                )
-            )
-
+            # The catalog refuses this command if another agent has taken the name meanwhile.
+            commands.append(PutCheck("", "", report.name, check, "passing", ALIVE_OUTPUT))
         if entry := self._changed_entry(report):
-            await self._write(PutNode(entry))
+            commands.append(PutNode(entry))
+
+        if commands:
+            write = all_or_nothing(commands)
+            require_applied(write, (await self._registry.write(write)).outcomes)
         return is_new
 
     async def leave(self, report: agent_wire.AgentReport) -> None:

@@ -30,6 +30,7 @@ import msgspec
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.json_views import AUDIT_GAPS
 from waypost._base.protocol.native.commands import (
+    AllOrNothing,
     Apply,
     Command,
     DropKey,
@@ -172,7 +173,11 @@ class AuditTrail:
             # The outcome of a PutApplication is 0 if it has changed nothing of substance.
             is_deploy_heartbeat = outcomes == [0] and type(commands[0]) is PutApplication
             if not is_deploy_heartbeat:
-                done = list(map(describe_command, commands, outcomes))
+                done = [
+                    describe_command(command, outcome)
+                    for command, outcome in zip(commands, outcomes, strict=True)
+                    if type(command) is not AllOrNothing
+                ]
                 lines.append(_Line(time, revision, by.name, by.protocol, by.address, done))
 
         # Each declaration that the log entry has changed gets a line of its own.

@@ -13,13 +13,24 @@ with a different address. ``prepare_takeover`` adjusts such a registration, also
   the catalog numbers new incarnations.
 """
 
+from contextlib import suppress
+
 import msgspec
 from msgspec.structs import replace
 
 from waypost._base.protocol.field_limits import validate_fields
 from waypost._base.protocol.generated_ids import is_generated
 from waypost._base.protocol.health_checks import Check
-from waypost._base.protocol.native.commands import Attach, Command, Register, RegisterChecked
+from waypost._base.protocol.native.commands import (
+    Attach,
+    Command,
+    Expire,
+    Refused,
+    Register,
+    RegisterChecked,
+    SetHealth,
+    all_or_nothing,
+)
 from waypost._server.catalog.instances.registrations import REQUESTED_MAX, superseded
 from waypost._server.catalog.instances.sessions import has_silent_session
 from waypost._server.catalog.rows import has_address_of, unpack
@@ -31,7 +42,14 @@ from waypost._server.registry.operations.writer import Writer, check_write
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.registry.views.interface import ReadView
 from waypost._server.registry.writes.errors import unwrap
-from waypost.errors import Rejected, Unavailable, UnknownInstance, UnknownService, UnknownSession
+from waypost.errors import (
+    Rejected,
+    Unavailable,
+    UnknownInstance,
+    UnknownService,
+    UnknownSession,
+    WaypostError,
+)
 from waypost.model import (
     Attachment,
     Cause,
@@ -73,6 +91,7 @@ class Leases:
         cause: Cause = "",
         checks: tuple[Check, ...] | None = None,
         sender: str = "",
+        ends_drain: bool = False,
     ) -> Registered:
         """Register an instance that is kept alive by ``renew`` calls instead of a connection.
 
@@ -86,6 +105,7 @@ class Leases:
             cause: The state of another API that ``health`` represents.
             checks: The checks that replace the instance's current checks, or None to keep them.
             sender: The client's address, if known, which becomes the origin of the lease.
+            ends_drain: Whether ``health`` also replaces a drain, which registering otherwise keeps.
 
         Returns:
             The result of the registration.
@@ -124,40 +144,52 @@ class Leases:
                 commands = [prepare_takeover(node.catalog, requested)]
             elif row is not None and has_new_address:
                 commands = [without_old_checks(node.catalog, requested)]
+            registration = commands[0]
+            if ends_drain:
+                commands.append(SetHealth(instance.service, instance.id, health, why, cause=cause))
 
             # 2. Renew the lease if this node has it with the same durations, or else attach it.
             tracked = node.tracked_session(session) if session else None
             origin = origin_of(sender, principal)
-            is_attaching = False
+            attach = None
             if (
                 tracked is not None
                 and tracked.ttl_ns == ttl_ms * 1_000_000
                 and tracked.grace_ns == grace_ms * 1_000_000
             ):
-                # A renewal sets only a missing origin, but a new address needs its sender's origin.
-                if has_new_address:
-                    tracked.origin = origin
                 node.sessions.renew(tracked, node.clock(), origin)
             elif session:
                 assert 0 < grace_ms <= ttl_ms <= NUMBER_MAX, "Each API limits the lease."
                 # The permission to register with a session includes the permission to attach it.
-                commands.insert(0, Attach(session, node.name, ttl_ms, grace_ms))
-                is_attaching = True
+                attach = Attach(session, node.name, ttl_ms, grace_ms)
+                commands.insert(0, attach)
 
-            # 3. Write the commands. ``unwrap`` raises the error of a rejected command.
+            # 3. Write the commands. A new instance is spared the dry run of a group, because its
+            # refusal leaves only an empty lease, which step 4 ends.
+            if row is not None:
+                commands = all_or_nothing(commands)
             done = await self._writer.submit(principal, commands)
-            if is_attaching:  # The session exists now, even if the registration was rejected.
-                attachment = Attachment(unwrap(done.outcomes[0]))
+            outcome = done.outcomes[commands.index(registration)]
+
+            # 4. Track the lease, which would otherwise never expire.
+            if attach is not None:
+                attachment = Attachment(unwrap(done.outcomes[commands.index(attach)]))
                 node.track_session(
                     session, attachment, ttl_ms, grace_ms, connection=None, origin=origin
                 )
+                if type(outcome) is Refused:
+                    await end_if_unused(node, session, attachment)
 
             try:
-                incarnation = unwrap(done.outcomes[-1])
+                incarnation = unwrap(outcome)
             except UnknownSession:
                 # Another node has just expired the session. The next attempt attaches a new one.
                 node.sessions.untrack(session)
                 continue
+
+            # A renewal sets only a missing origin, but a new address needs its sender's origin.
+            if tracked is not None and has_new_address:
+                tracked.origin = origin
 
             is_new = row is None
             return Registered(done.revision, incarnation, instance, is_new, has_new_address)
@@ -229,6 +261,14 @@ class Leases:
         node.track_session(
             lease, attachment, session.ttl_ms, session.grace_ms, connection=None, origin=origin
         )
+
+
+async def end_if_unused(node: Node, session_id: str, attachment: Attachment) -> None:
+    """End the session of a refused write, so that it does not count toward a quota."""
+    session = node.catalog.sessions.find(session_id)
+    if session is not None and not node.catalog.held(session):
+        with suppress(WaypostError):  # The session then ends with its lease.
+            await node.write_own([Expire(session_id, attachment)])
 
 
 def lease_of(service: str, instance_id: str) -> str:

@@ -11,6 +11,7 @@ That second attempt has its own timeout, and counts toward the write rate again.
 
 import asyncio
 from contextvars import Context
+from functools import partial
 from secrets import token_hex
 from typing import Final
 
@@ -19,6 +20,7 @@ from waypost._base.protocol.instance_address import refuse_mtls_key
 from waypost._base.protocol.native.commands import (
     IDENTITY_CHANGED,
     ActFor,
+    AllOrNothing,
     Attach,
     Command,
     Deregister,
@@ -36,15 +38,19 @@ from waypost._base.protocol.native.commands import (
     encode_part,
 )
 from waypost._base.protocol.native.provider_wire import Outcomes
+from waypost._base.protocol.versions import V4
 from waypost._server.registry.auth.limits import Usage
 from waypost._server.registry.auth.principals import PROTOCOL, Principal
 from waypost._server.registry.node import Node
+from waypost._server.registry.operations.rehearsals import Rehearsals
 from waypost._server.registry.writes.replica import BATCH_BYTES_MAX
 from waypost.errors import ReadOnly, WaypostError
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 _LEAVING: Final = frozenset((Deregister, Detach, RemoveMachine))
-_REGISTERING: Final = frozenset((Attach, Register, RegisterChecked, PutNode, PutCheck))
+_REGISTERING: Final = frozenset(
+    (AllOrNothing, Attach, Register, RegisterChecked, PutNode, PutCheck)
+)
 
 # The most commands and checks in a combined write, which must fit into an entry with others.
 _COMBINED_COST_MAX: Final = COMMANDS_PER_WRITE_MAX // 4
@@ -89,6 +95,7 @@ class Writer:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._loop = asyncio.get_running_loop()
+        self._rehearsals = Rehearsals(node)
         # The registrations of this event loop iteration, by sender: a client's usage counters, the
         # `ActFor` command that names its identity in the log, and its protocol.
         self._open: dict[tuple[Usage | None, ActFor, str], _Combined] = {}
@@ -103,6 +110,11 @@ class Writer:
             register = command.register if isinstance(command, RegisterChecked) else command
             if isinstance(register, Register):
                 refuse_mtls_key(register.instance.meta)
+
+        is_group = bool(commands) and type(commands[0]) is AllOrNothing
+        if is_group and self._node.catalog.version < V4:
+            propose = partial(_submit_delayed, self._node, principal, PROTOCOL.get())
+            return self._loop.create_task(self._rehearsals.write(principal, commands, propose))
 
         done: Done = self._loop.create_future()
         # Only the registrations of a principal are combined.
@@ -217,11 +229,19 @@ class _Combined:
         """Submit each member as a write of its own."""
         for principal, commands, done in self.members:
             try:
-                principal.require(commands)  # Its grants may have changed since the request.
-                _submit_alone(self._node, principal, commands, self._protocol, done)
+                _submit_delayed(self._node, principal, self._protocol, commands, done)
             except Exception as error:  # noqa: BLE001
                 if not done.done():
                     done.set_exception(error)
+
+
+def _submit_delayed(
+    node: Node, principal: Principal | None, protocol: str, commands: list[Command], done: Done
+) -> None:
+    """Submit a write that has waited, during which the principal's grants may have changed."""
+    if principal is not None:
+        principal.require(commands)
+    _submit_alone(node, principal, commands, protocol, done)
 
 
 def _submit_alone(

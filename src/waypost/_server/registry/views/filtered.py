@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from waypost._base.protocol.native.wire import Resolve, ServiceSummary
 from waypost._server.catalog.rows import Records, Row
+from waypost._server.catalog.state import Catalog
 from waypost._server.registry.auth.needs import LIST
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.observers import CheckListener
@@ -28,6 +29,18 @@ def view_for(whole: ReadView, principal: Principal | None) -> ReadView:
     if principal is None or not principal.is_limited:
         return whole
     return FilteredView(whole, principal)
+
+
+def grants_revision(catalog: Catalog, principal: Principal | None) -> Revision:
+    """Return a revision after which a principal's grants have not changed.
+
+    A client whose copy is older may lack data that it can now see, although no data has changed.
+    """
+    latest_change = catalog.identities.revision
+    if principal is None or not principal.has_token:
+        return latest_change  # Without a token, the mode decides too.
+    # A generation is at least the revision at which it was assigned, but may be far ahead.
+    return min(principal.identity.generation, latest_change)
 
 
 class FilteredView(ReadView):

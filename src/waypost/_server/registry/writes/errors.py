@@ -2,7 +2,7 @@
 
 import msgspec
 
-from waypost._base.protocol.native.commands import Outcome, Refused
+from waypost._base.protocol.native.commands import Command, Outcome, Refused, Removal
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost.errors import (
     ERRORS_BY_CODE,
@@ -47,6 +47,13 @@ def unapplied(applied: int, error: Exception) -> Exception:
 def error_of(refused: Refused) -> WaypostError:
     error_type = ERRORS_BY_CODE.get(refused.code, Rejected)
     return error_type(refused.message)
+
+
+def require_applied(commands: list[Command], outcomes: list[Outcome]) -> None:
+    """Raise the error of a write's first refusal, except that of a removal that found nothing."""
+    for command, outcome in zip(commands, outcomes, strict=True):
+        if type(outcome) is Refused and not isinstance(command, Removal):
+            raise error_of(outcome)
 
 
 def unwrap(outcome: Outcome) -> int:

@@ -51,6 +51,7 @@ _REMOVING: Final = (
 _ESSENTIAL: Final = (
     *_REMOVING,
     commands.ActFor,
+    commands.AllOrNothing,
     commands.Attach,
     commands.CloseLockSession,
     commands.DrainHost,
