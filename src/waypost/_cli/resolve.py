@@ -17,7 +17,7 @@ from waypost._cli.options import Word, distinct_keys, pair
 from waypost._client.balance.pool import ServicePool
 from waypost._client.balance.refusal import why_none
 from waypost._client.registry import core_of
-from waypost.errors import NoInstance, Unauthenticated, UnknownService
+from waypost.errors import NoInstance, UnknownService
 from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable
 
 
@@ -64,17 +64,6 @@ async def resolve(
     """
     result = await registry.resolve(name, meta=dict(meta), **conditions)
 
-    core = core_of(registry)
-    # Instances that are configured statically always come from the cache, and need no warning.
-    is_static = core.cache.is_static(core.namespace.full_name(name))
-    if result.source in ("cache", "disk") and not is_static:
-        # The client also falls back to its cache if the registry rejects the token.
-        error = core.channel.unavailable()
-        if isinstance(error, Unauthenticated):
-            raise error
-        why = "has no confirmed result" if core.channel.connection else "is unreachable"
-        warn(f"The registry {why}. Showing a cached result from {result.age:.0f} s ago.")
-
     records = result.records
     # The registry adds this key to the instances of another site while it cannot reach that site.
     cut_off = sorted({record.site for record in records if AS_OF_KEY in record.instance.meta})
@@ -98,7 +87,7 @@ async def resolve(
     else:
         views = [instance_view(record) for record in records]
         document: dict[str, object] = {
-            "service": core.namespace.qualify(name),
+            "service": core_of(registry).namespace.qualify(name),
             "revision": result.revision,
             "age_ms": age_ms,
             "source": result.source,

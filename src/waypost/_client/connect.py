@@ -52,7 +52,8 @@ def connect(
             selects no namespace. Defaults to ``$WAYPOST_NAMESPACE``, then to the namespace in the
             connection string, and then to that of the token's identity.
         timeout: The time limit for a request, including retries, in seconds.
-        connect_timeout: The time limit for connecting to one address, in seconds.
+        connect_timeout: How long a node may stay silent in each step of connecting, in seconds.
+            The client allows more with TLS, and if it has no other address left to try.
         cache_dir: The directory that stores the last known instances of each service, for use while
             the registry is unreachable. "auto" uses ``waypost`` under ``$XDG_CACHE_HOME``,
             ``$CACHE_DIRECTORY`` or ``~/.cache``, or else a private temporary directory. For the

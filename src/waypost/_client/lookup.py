@@ -4,7 +4,7 @@ A lookup normally returns the response of the connected node. It returns the cli
 instead in these cases:
 
 - The service has static instances.
-- The registry is unreachable or silent.
+- The registry is unreachable or silent, and has not refused a new client.
 - The node has no quorum, and its data is older than the client's.
 - The registry was restored from a backup, and knows less than the client.
 
@@ -32,9 +32,8 @@ from waypost._client.consumer.cached_service import (
     site_ages_ms,
 )
 from waypost._client.core import ClientCore
-from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost._client.link.connection import NodeConnection
-from waypost.errors import Unavailable
+from waypost.errors import TimedOut, Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
 
 NO_STALE_LIMIT: Final = -1  # The `max_stale_ms` that accepts data of any age.
@@ -91,6 +90,13 @@ class Lookup:
 
     async def run(self) -> ResolveResult:
         """Look up the service. This must run on the client loop."""
+        self._core.pauses.note_lookup()
+        result = await self._find()
+        if result.source == "disk":
+            self._core.views.context.warn_of_disk_cache(self._full_name(), result.age)
+        return result
+
+    async def _find(self) -> ResolveResult:
         core = self._core
         if core.cache.has_static and not core.namespace.is_final:
             # Static instances are stored under full names. Connect first, because the connection
@@ -103,14 +109,14 @@ class Lookup:
             return self._static_result()
 
         try:
-            # If the node stays silent and instances are cached, this raises ``Unavailable`` early.
-            async with unless_silent(core.channel, self._has_cached_instances):
-                body = await core.requests.send(wire.RESOLVE, self._request, connect=self._connect)
+            body = await self._ask()
         except Unavailable as error:
             fallback = self._result_despite(error)
-            if fallback is None:
-                raise
-            return fallback
+            if fallback is not None:
+                return fallback
+            if core.channel.is_turned_away:  # A silent node may have kept the lookup waiting.
+                raise core.channel.unavailable() from None
+            raise
 
         service = self._full_name()
         result = self._result_of_response(service, wire.decode_resolved(body))
@@ -129,14 +135,19 @@ class Lookup:
 
     # Asking the registry
 
+    async def _ask(self) -> bytes:
+        """Return the node's response, or raise ``Unavailable`` as soon as the cache is better."""
+        core = self._core
+        try:
+            async with core.channel.unless_silent(self._has_cached_instances):
+                return await core.requests.send(wire.RESOLVE, self._request, connect=self._connect)
+        except TimeoutError:
+            raise TimedOut("The registry does not respond. Try again.") from None
+
     async def _connect(self) -> NodeConnection:
-        """Wait for a connection. The better the cached result, the sooner this gives up."""
-        channel = self._core.channel
-        if self._has_cached_instances():  # Give up within a second.
-            return await connect_promptly(channel)
-        if self._fallback() is not None:  # The result is empty. Try every address first.
-            return await channel.connected(give_up="always")
-        return await channel.connected()
+        """Wait for a connection. With a cached result, try each address only once."""
+        give_up = "if_never_connected" if self._fallback() is None else "always"
+        return await self._core.channel.connected(give_up=give_up)
 
     def _request(self) -> wire.Resolve:
         """Build the request for the next attempt."""
@@ -244,7 +255,7 @@ class Lookup:
         live_view = self._core.views.find(service)
         if live_view is not None:
             return live_view.cached()
-        recalled = self._core.cache.recall(service)
+        recalled = self._core.views.context.recall(service)
         return None if recalled is None else recalled.entry
 
     def _cached_result(self, service: ServiceName, query: Query) -> ResolveResult | None:
@@ -256,7 +267,7 @@ class Lookup:
             records = select(view.records.values(), query, live_view.rule)
             return ResolveResult(tuple(records), view.revision, live_view.age_s, source)
 
-        recalled = self._core.cache.recall(service)
+        recalled = self._core.views.context.recall(service)
         if recalled is None:
             return None
 

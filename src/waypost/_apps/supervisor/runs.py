@@ -55,8 +55,6 @@ _NEXT_ELAPSE: Final = re.compile(r"(?:Next elapse|\(in UTC\)): \w+ ([\d-]+ [\d:]
 # The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
 _ANALYZE_S: Final = 5.0
 
-# How long the exit waits for a connection, and then for the write, as a deregistration does.
-PATIENCE_S: Final = 1.0
 # The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s.
 LEASE_MS: Final = 8_000
 
@@ -236,6 +234,7 @@ class Recorder:
         # Try to reconnect several times within one lease.
         channel.limit_reconnect_delay(LEASE_MS // 3)
         channel.open(self)
+        self._task = asyncio.create_task(_notice_silence(channel))
 
     async def end(self, exit_code: int | None, failure: str) -> None:
         """Record the end of the program, and disconnect. ``failure`` is "" for a success."""
@@ -246,15 +245,12 @@ class Recorder:
         self._has_ended = True
         self._cancel_task()
 
-        # A registry that has not responded since the start is unlikely to respond now. In that
-        # case, the wait counts from the start, so it is usually over already.
-        since_s = asyncio.get_running_loop().time() if channel.has_connected else self._opened_s
         try:
-            async with asyncio.timeout_at(since_s + PATIENCE_S):
-                await channel.connected(
-                    give_up="if_never_connected" if self._kind == "job" else "always"
-                )
-            async with asyncio.timeout(PATIENCE_S):
+            async with channel.unless_silent():
+                async with asyncio.timeout(TIMEOUT_S):
+                    await channel.reconnect(
+                        give_up="if_never_connected" if self._kind == "job" else "always"
+                    )
                 run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
                 await _write(writes, run)
         except (TimeoutError, WaypostError) as error:
@@ -360,6 +356,13 @@ class Recorder:
             self._has_warned = True
             with suppress(OSError):
                 warn(with_cause(f"Cannot record the {self._kind} {self._name}", error.message))
+
+
+async def _notice_silence(channel: Channel) -> None:
+    """Measure the registry's silence from the start, so that it need not delay the exit."""
+    with suppress(TimeoutError, WaypostError):
+        async with channel.unless_silent():
+            await channel.connected()
 
 
 def _hide_info_logs_of_this_thread() -> None:

@@ -35,6 +35,7 @@ from waypost._apps.supervisor.child import Program, Stop
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.host_names import server_names
 from waypost._base.net.host_port import join_host_port
+from waypost._base.net.silence import silence_timeout
 from waypost._base.os.cache_files import (
     ORIGINAL_FILE,
     SUPERSEDED_FILE,
@@ -64,6 +65,7 @@ from waypost._base.protocol.native.standing import (
 )
 from waypost._client.link.connection import ClientOrigin, NodeConnection
 from waypost._client.link.node_tls import connect_to_node
+from waypost._client.link.registry_silence import SILENCE_S
 from waypost._client.link.remembered_members import (
     former_members,
     known_addresses,
@@ -81,11 +83,11 @@ _ESCAPE: Final = re.compile(rb"\\([0-7]{3})")
 # How long a start waits for a node that has caught up. It allows for an election.
 START_WAIT_S: Final = 5.0
 
-# How long a node may take to accept a connection. TCP repeats its attempt once in that time.
+# The limit for the handshake of TCP, and again for that of TLS. TCP repeats a packet once in it.
 CONNECT_S: Final = 2.0
 
-# How long a handshake or a response may take. After that time, TCP retransmits so rarely that a new
-# connection is faster than waiting.
+# How long a response may take. After that time, TCP retransmits so rarely that a new connection
+# is faster than waiting.
 RESPONSE_S: Final = 3.0
 
 # The pause before an unreachable or stale node is asked again. Such an attempt is cheap.
@@ -97,7 +99,6 @@ REFUSED_S: Final = 2.0
 # The pause before a former member is asked again. Its address may be somebody else's by now.
 FORMER_S: Final = 60.0
 
-REPORT_S: Final = 1.0  # How long the report of a failed start may delay the next start.
 
 # How often a stopped program reads its file. A deploy is waiting for it to start.
 LOOK_S: Final = 1.0
@@ -264,8 +265,9 @@ async def send_failed_start(path: Path, server: str, failure: FailedStart) -> No
         connection = NodeConnection(address, ClientOrigin())
         try:
             with suppress(OSError, WaypostError, UnicodeError, *UNDECODABLE):
-                async with asyncio.timeout(REPORT_S):
+                async with silence_timeout(SILENCE_S) as silence:  # The next start is waiting.
                     await _connect(connection, registry.fingerprint)
+                    silence.heard()
                     await connection.request(wire.STANDING, wire.encode(request))
         finally:
             connection.abort("closed by this client")
@@ -280,13 +282,8 @@ async def _connect(connection: NodeConnection, fingerprint: str) -> None:
     address = connection.address
     hosts = await server_names().resolve(address.host)
 
-    def allow_for_handshake() -> None:
-        """Replace the timeout for connecting with the timeout for the handshake."""
-        if not limit.expired():
-            limit.reschedule(asyncio.get_running_loop().time() + RESPONSE_S)
-
-    async with asyncio.timeout(CONNECT_S) as limit:
-        await connect_to_node(connection, hosts, address.port, fingerprint, allow_for_handshake)
+    async with silence_timeout(CONNECT_S) as silence:
+        await connect_to_node(connection, hosts, address.port, fingerprint, silence.heard)
 
 
 async def may_start(path: Path, server: str, *, is_job: bool) -> bool:

@@ -64,10 +64,6 @@ _SHORT_NAME: Final = re.compile(r"(?!localhost$|\d+$)[a-z0-9_-]{1,63}|.+\.consul
 # `eu`, a service named `europa` could hijack the calls to `europa.eu`.
 _MAY_NAME_SITE: Final = re.compile(r"(?:[a-z0-9_-]{1,63}\.){1,2}(?![a-z]{2,3}$|\d+$)([a-z0-9-]+)")
 
-# How long the first call waits for the names of the registry's linked sites. The wait is short
-# because the call may be for an external host that does not need the registry.
-_SITE_NAMES_WAIT_S: Final = 2.0
-
 # The number of cached ordinary hosts at which the cache is cleared, to bound memory use.
 _ORDINARY_MAX: Final = 1_024
 
@@ -368,7 +364,7 @@ class CallRouter:
         """
         client = self._client()
         if client.site_names is None and not client.is_only_cached(host):
-            client_loop_of(client).wait(client.learn_site_names(_SITE_NAMES_WAIT_S))
+            client_loop_of(client).wait(client.learn_site_names())
         # Check the host again, because the names of the sites may have arrived in the meantime.
         if not self._may_name_site(host) or resolves_in_dns(host):
             return None

@@ -208,13 +208,14 @@ class ConsumerCore:
         return recalled is not None and bool(recalled.entry.records)
 
     @on_client_loop
-    async def learn_site_names(self, wait_s: float) -> None:
-        """Wait up to ``wait_s`` seconds for the registry to send its site names in the handshake.
+    async def learn_site_names(self) -> None:
+        """Wait for the registry to send its site names in the handshake.
 
-        If the registry is unreachable, assume that there are no linked sites.
+        If the registry is unreachable or silent, assume that there are no linked sites. The call
+        may be for an external host, which does not need the registry.
         """
         try:
-            async with asyncio.timeout(wait_s):
+            async with asyncio.timeout(self.timeout_s), self.channel.unless_silent():
                 await self.channel.connected(give_up="always")
         except TimeoutError, Unavailable:
             self.site_names = self.site_names or ()

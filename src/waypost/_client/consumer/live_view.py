@@ -22,7 +22,6 @@ from waypost._client.consumer.subscribers import RefreshScheduler, ViewSubscribe
 from waypost._client.consumer.suspects import Suspects
 from waypost._client.consumer.view import FROM_WATCH, HOLD_S, View
 from waypost._client.consumer.view_context import ViewContext
-from waypost._client.link.cached_lookups import connect_promptly, unless_silent
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Change, Record, Revision, ServiceName, is_resolvable
 
@@ -224,7 +223,7 @@ class LiveView:
 
         Raises:
             Unavailable: The registry is unreachable and nothing is cached.
-            WaypostError: The registry rejected the watch.
+            WaypostError: The registry rejected the client or the watch.
         """
         if self.is_loaded:
             return
@@ -240,46 +239,44 @@ class LiveView:
         except TimeoutError:
             self.load_from_cache()
             if not self.is_loaded:
-                raise Unavailable(
-                    "The registry did not respond to the watch on "
-                    f"{self.service or 'all services'} within {timeout_s:g} s."
-                ) from None
+                raise self._timeout_error(timeout_s) from None
+
+        if self.view.source == "disk":
+            self._context.warn_of_disk_cache(self.service, self.age_s)
+
+    def _timeout_error(self, timeout_s: float) -> Unavailable:
+        if self._context.channel.is_turned_away:
+            return self._context.channel.unavailable()
+        return Unavailable(
+            f"The registry did not respond to the watch on {self.service or 'all services'} "
+            f"within {timeout_s:g} s."
+        )
 
     async def _wait_for_response(self) -> None:
         """Wait for the watch's next event, or load the cache if the registry is unreachable.
 
-        If the cache has a usable instance, this method gives up on a slow registry within a second.
-        Otherwise, the caller would gain nothing from the cache, so the wait continues.
+        A silent registry counts as unreachable only if the cache has a usable instance. Otherwise,
+        the caller would gain nothing from the cache, so the wait continues.
         """
         channel = self._context.channel
-        cached = self.cached()
-        is_cache_usable = cached is not None and any(map(is_resolvable, cached.records))
-
         try:
-            if is_cache_usable:
-                await connect_promptly(channel)
-            else:
+            async with channel.unless_silent(self._has_cached_instances):
                 await channel.connected(give_up="always")  # Raises once all addresses have failed.
-        except Unavailable:
+                if not self.is_loaded and not self._is_rejected:
+                    await self.subscribers.changed.wait()
+        except Unavailable, TimeoutError:
             self.load_from_cache()
-            if self.is_loaded:
-                return
-            await channel.connected()  # Nothing is cached, so wait for a reconnect.
+            if not self.is_loaded:
+                await channel.connected()  # Nothing is cached, so wait for a reconnect.
 
-        if self.is_loaded or self._is_rejected:
-            return
-
-        try:
-            # The wait is interrupted if the node sends nothing and the cache is usable.
-            async with unless_silent(channel, lambda: is_cache_usable):
-                await self.subscribers.changed.wait()
-        except Unavailable:
-            self.load_from_cache()
+    def _has_cached_instances(self) -> bool:
+        cached = self.cached()
+        return cached is not None and any(map(is_resolvable, cached.records))
 
     def load_from_cache(self) -> None:
         """Load the view from the cache, unless the view is already loaded or nothing is cached."""
         cache = self._context.cache
-        recalled = cache.recall(self.service)
+        recalled = self._context.recall(self.service)
         if recalled is None or self.is_loaded:
             return
 
@@ -483,7 +480,7 @@ class LiveView:
         """Return the latest known state of the service, from the view or else from the cache."""
         if self.is_loaded:
             return self._cache_entry()
-        recalled = self._context.cache.recall(self.service)
+        recalled = self._context.recall(self.service)
         return None if recalled is None else recalled.entry
 
     async def wait_until_cached(self) -> None:

@@ -6,8 +6,9 @@ outdated addresses. Two checks prevent that:
 - If no view was used for ``QUIET_S``, the next use first lets the client loop process the changes
   that have already arrived. This takes no request.
 - If the client loop itself did not run for ``PAUSE_S``, the connection may be dead. The next use
-  then waits briefly for a round trip to the registry, on a new connection if necessary. The node
-  responds only after all changes that it has sent before, so the views are then current.
+  then waits for a round trip to the registry, on a new connection if necessary, unless no node
+  responds. The node responds only after all changes that it has sent before, so the views are then
+  current.
 
 Both checks use the wall clock, because the monotonic clock stops during sleep on Linux and macOS,
 and in a paused virtual machine. A change of the wall clock is treated as a pause.
@@ -24,6 +25,7 @@ from math import inf
 from time import time
 from typing import Final
 
+from waypost._base.net.silence import SilenceTimer
 from waypost._base.os.client_thread import ClientLoop
 from waypost._base.os.tasks import start_task
 from waypost._client.consumer.live_view import LiveView
@@ -31,10 +33,9 @@ from waypost._client.consumer.live_views import LiveViews
 from waypost._client.link.channel import Channel
 from waypost.errors import Unavailable, WaypostError
 
-# How long the old connection, and then the first new one, may stay silent after a pause. If the
+# How long the old connection may stay silent after a pause, beyond its usual round trip. If the
 # pause outlasted the node's deadline, the node has closed the old connection, but a NAT gateway may
-# have dropped that packet. The time exceeds most round trips, and fits three times into the second
-# for which a call waits after a pause.
+# have dropped that packet.
 DEAD_AFTER_S: Final = 0.3
 
 # Detecting pauses
@@ -58,13 +59,9 @@ _TIMER_RESTART_INTERVAL_S: Final = 0.25
 
 # Waiting after a pause
 
-# How long calls wait for the registry after a pause. It allows for a new TLS connection.
-REGISTRY_WAIT_S: Final = 1.0
-
-# How long calls wait, instead of `REGISTRY_WAIT_S`, if the registry did not respond after the
-# previous pause. A serverless function is paused before every request, so an outage must not cost
-# it the full wait. The time still allows for a new connection within a data center.
-OUTAGE_WAIT_S: Final = 0.2
+# How long a call that has reached no instance waits for a registry that did not respond after the
+# previous pause either. A longer wait would probably be in vain.
+FAILING_WAIT_S: Final = 1.0
 
 # The time that a caller allows for catching up, beyond the wait for the registry. It covers the
 # write to the disk cache, and a busy client loop. After it, the caller assumes that the loop is
@@ -78,7 +75,7 @@ class PauseDetector:
     A call waits for the views in one of two ways, both of which run on the client loop:
 
     - An *ordinary call* runs ``catch_up`` if no view was used for ``QUIET_S``. It waits for the
-      round trip until ``REGISTRY_WAIT_S`` after the pause was detected. Then it uses the old views.
+      round trip for as long as a node responds. Otherwise, it uses the old views.
     - A *failing call* has reached no instance with the old views, and so has more to gain from
       waiting. It runs ``catch_up_for_failing_call``, even without a pause, and waits until its own
       deadline, but at most for the client's timeout.
@@ -101,8 +98,10 @@ class PauseDetector:
         self._ran_at = time()  # The Unix time at which the client loop was last seen running.
         self.used_at = self._ran_at  # The Unix time at which any view was last used.
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
-        # The loop time until which all calls wait for the round trip after the latest pause.
-        self._calls_wait_until = -inf
+        self._has_looked_up = False  # Whether the client uses the registry without a view.
+
+        # A task that runs for as long as all calls wait for the round trip after the latest pause.
+        self._hold: asyncio.Task[None] | None = None
 
         self._trip: asyncio.Task[None] | None = None  # The latest round trip, which may have ended.
         self._trip_began_at = -inf
@@ -114,10 +113,16 @@ class PauseDetector:
     def close(self) -> None:
         self._is_closed = True
         self._timer.cancel()
-        if self._trip is not None:
-            self._trip.cancel()
+        for task in self._trip, self._hold:
+            if task is not None:
+                task.cancel()
 
     # Detecting pauses
+
+    def note_lookup(self) -> None:
+        """Keep a lookup from taking the state of the connection before a pause for current."""
+        self._has_looked_up = True
+        self.note_running()
 
     def note_running(self) -> None:
         """Record that the client loop is running, and start a round trip if it was paused."""
@@ -130,11 +135,12 @@ class PauseDetector:
         self._timer.cancel()
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
 
-        if elapsed_s > PAUSE_S and self._views.is_watching:
+        if elapsed_s > PAUSE_S and (self._views.is_watching or self._has_looked_up):
             self.on_pause()
+            self._channel.note_pause()
             self._start_trip(paused_s=elapsed_s)
-            wait_s = OUTAGE_WAIT_S if self._registry_seems_down else REGISTRY_WAIT_S
-            self._calls_wait_until = self._loop.time() + wait_s
+            if self._hold is None or self._hold.done():
+                self._hold = start_task("pause", self._hold_calls)
 
     def _wake(self) -> None:
         self._timer = self._loop.call_later(WAKEUP_INTERVAL_S, self._wake)
@@ -166,7 +172,8 @@ class PauseDetector:
             if paused_s * 1000 > old.welcome.deadline_ms:
                 old.abort(f"no response after this process was paused for {paused_s:.0f} s")
 
-        timer = self._loop.call_later(DEAD_AFTER_S, abort_if_silent)
+        usual_s = 0.0 if old is None else old.hello_s
+        timer = SilenceTimer(DEAD_AFTER_S + usual_s, abort_if_silent)
         try:
             with suppress(TimeoutError):  # The old views stay in use.
                 async with asyncio.timeout(self._timeout_s):
@@ -180,7 +187,7 @@ class PauseDetector:
         # registry is up.
         for _ in range(2):
             with suppress(WaypostError):
-                connection = await self._channel.reconnect_after_pause(DEAD_AFTER_S)
+                connection = await self._channel.reconnect()
                 await connection.fence()  # The node responds after all earlier changes.
                 # The response to the fence can arrive between the parts of a snapshot.
                 await self._views.loaded()
@@ -189,19 +196,20 @@ class PauseDetector:
 
     # Waiting
 
-    def caller_timeout_s(self, time_left_s: float) -> float:
-        """Return the time after which a caller must stop waiting for the client loop to catch up.
+    @property
+    def caller_timeout_s(self) -> float:
+        """The time after which a caller must stop waiting for the client loop to catch up."""
+        return self._timeout_s + _STUCK_S
 
-        ``time_left_s`` is the time until the deadline of a failing call, or 0 for an ordinary call.
-        """
-        failing_call_wait_s = min(time_left_s, self._timeout_s)
-        longest_wait_s = max(REGISTRY_WAIT_S, failing_call_wait_s)
-        return longest_wait_s + _STUCK_S
+    async def _hold_calls(self) -> None:
+        with suppress(TimeoutError):
+            async with self._channel.unless_silent():
+                await self._wait_for_round_trip()
 
     async def catch_up(self) -> None:
-        """Wait briefly until the views are as current as they would be without a pause."""
+        """Wait until the views are as current as without a pause, unless the registry is silent."""
         await self._check_for_pause()
-        await self._wait_for_round_trip(lambda: self._calls_wait_until)
+        await self._wait_for_hold()
         self._refresh_pools_if_quiet()
 
     async def catch_up_for_failing_call(self, time_left_s: float) -> None:
@@ -215,7 +223,11 @@ class PauseDetector:
         if self._channel.is_starting:  # So far, the views can only come from the cache.
             await self._wait_for_first_connection(time_left_s)
 
-        await self._wait_for_round_trip(lambda: self._failing_call_deadline(began_at, time_left_s))
+        await self._wait_for_hold()  # Wait no less than an ordinary call.
+        limit_s = FAILING_WAIT_S if self._registry_seems_down else self._timeout_s
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(began_at + min(time_left_s, limit_s)):
+                await self._wait_for_round_trip()
         self._refresh_pools_if_quiet()
 
     async def _check_for_pause(self) -> None:
@@ -229,29 +241,21 @@ class PauseDetector:
         is_running = self._trip is not None and not self._trip.done()
         return is_responsive and not has_recent_trip and not is_running
 
-    def _failing_call_deadline(self, began_at: float, time_left_s: float) -> float:
-        """Return the loop time until which a failing call waits for the round trip."""
-        # If the registry seems to be down, a long wait would probably be in vain.
-        limit_s = REGISTRY_WAIT_S if self._registry_seems_down else self._timeout_s
-        own_deadline = began_at + min(time_left_s, limit_s)
-        return max(own_deadline, self._calls_wait_until)  # Wait no less than an ordinary call.
-
     async def _wait_for_first_connection(self, time_left_s: float) -> None:
         with suppress(TimeoutError, WaypostError):
             async with asyncio.timeout(min(time_left_s, self._timeout_s)):
                 await self._channel.connected(give_up="always")
                 await self._views.loaded()
 
-    async def _wait_for_round_trip(self, deadline: Callable[[], float]) -> None:
-        """Wait until no round trip is running, or until the loop time that ``deadline`` returns.
+    async def _wait_for_hold(self) -> None:
+        while self._hold is not None and not self._hold.done():
+            await asyncio.wait([self._hold])
+            self.note_running()
 
-        If the process is paused again meanwhile, a new round trip starts, and the deadline moves.
-        """
+    async def _wait_for_round_trip(self) -> None:
+        """Wait until no round trip is running. If the process is paused again, a new one starts."""
         while self._trip is not None and not self._trip.done():
-            left_s = deadline() - self._loop.time()
-            if left_s <= 0:
-                return
-            await asyncio.wait([self._trip], timeout=left_s)
+            await asyncio.wait([self._trip])
             self.note_running()
 
     def _refresh_pools_if_quiet(self) -> None:
@@ -305,12 +309,12 @@ class Freshness:
     async def catch_up(self, time_left_s: float = 0.0) -> None:
         """Wait until the pool reflects the changes that a pause of the process has delayed.
 
-        The first time, also wait until the view is in the disk cache. By default, the wait for the
-        registry is brief. If a call would fail with the old instances, pass the time until its
-        deadline as ``time_left_s``, to wait longer.
+        The first time, also wait until the view is in the disk cache. By default, the wait ends
+        when the registry is silent. If a call would fail with the old instances, pass the time
+        until its deadline as ``time_left_s``, to wait longer.
         """
         with suppress(Unavailable, TimeoutError):  # A closed or stuck client keeps its last view.
-            async with asyncio.timeout(self._pauses.caller_timeout_s(time_left_s)):
+            async with asyncio.timeout(self._pauses.caller_timeout_s):
                 await self._client_loop.run(self._update_on_client_loop(time_left_s))
         self._note_caught_up()
 
@@ -322,7 +326,7 @@ class Freshness:
         else:
             with suppress(Unavailable):
                 work = self._client_loop.submit(self._update_on_client_loop(time_left_s))
-                work.wait(self._pauses.caller_timeout_s(time_left_s))
+                work.wait(self._pauses.caller_timeout_s)
             self._note_caught_up()
 
     async def _update_on_client_loop(self, time_left_s: float) -> None:

@@ -11,12 +11,16 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._base.net.backoff import Backoff
+from waypost._base.os.safe_logging import SafeLogger
 from waypost._base.protocol.native import wire
 from waypost._client.consumer.cached_service import STALE_MS, UNKNOWN_TIME_MS
-from waypost._client.consumer.service_cache import ServiceCache
+from waypost._client.consumer.service_cache import Recalled, ServiceCache
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
 from waypost._client.settings.namespace import DefaultNamespace
+from waypost.model import ServiceName
+
+log = SafeLogger("waypost.client")
 
 # The delays before status requests. A follower that merely lags has caught up after the first
 # delay. The cap limits the load on a node during an outage.
@@ -99,7 +103,27 @@ class ViewContext:
         # Whether traffic reports reach a node that has a quorum, and so can end a rollout.
         self.can_report = False
 
+        self._has_warned_of_disk = False
         self._loop = asyncio.get_running_loop()
+
+    def recall(self, service: ServiceName) -> Recalled | None:
+        """Return a service's cache entry, or None if there is none that this client may use.
+
+        A process that the registry turns away could never renew the disk cache, and would call
+        outdated addresses forever.
+        """
+        recalled = self.cache.recall(service)
+        if recalled is not None and recalled.source == "disk" and self.channel.is_turned_away:
+            return None
+        return recalled
+
+    def warn_of_disk_cache(self, service: ServiceName, age_s: float) -> None:
+        """Warn that a result comes from the disk cache, unless the client has done so before."""
+        if not self._has_warned_of_disk:
+            self._has_warned_of_disk = True
+            why = "has no confirmed result" if self.connection else "is unreachable"
+            text = "The registry %s. Using a cached result for %s from %.0f s ago."
+            log.warning(text, why, service, age_s)
 
     @property
     def has_quorum(self) -> bool:

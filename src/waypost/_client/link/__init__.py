@@ -12,5 +12,6 @@ A failover takes this path:
 4. The channel calls ``connected`` on the client's core, which restores the session and the watches.
 
 ``write_sender`` resends a write under the same id, so that it is applied exactly once.
-``request_sender`` repeats the idempotent requests.
+``request_sender`` repeats the idempotent requests. A caller that can do without the registry waits
+until ``registry_silence`` gives up.
 """

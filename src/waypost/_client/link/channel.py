@@ -9,9 +9,11 @@ nodes (``_spread``).
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, Literal, Protocol
+
+from msgspec.structs import replace
 
 from waypost._base.net.host_names import server_names
 from waypost._base.os.client_thread import CLOSED
@@ -21,10 +23,16 @@ from waypost._base.os.tasks import start_task
 from waypost._base.protocol.access.addresses import Address
 from waypost._base.protocol.access.credentials import WARN_OF_END_MS
 from waypost._base.protocol.durations import format_time_left
-from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
+from waypost._client.link.connection import (
+    ClientOrigin,
+    NodeConnection,
+    open_connection,
+)
 from waypost._client.link.failover import Attempt, NodeFailover, describe_failures, unreachable
+from waypost._client.link.login import UnreadableJwt
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
 from waypost._client.link.node_tls import SlowHandshake, WrongRegistry
+from waypost._client.link.registry_silence import SILENCE_S, RegistrySilence
 from waypost._client.link.remembered_members import (
     former_members,
     known_addresses,
@@ -59,6 +67,15 @@ SPREAD_S: Final = 2.0
 # client does not delay process exit.
 CLOSE_S: Final = 1.0
 
+# While a caller waits, the next address is tried after this time, beside the earlier ones. A node
+# that hangs then cannot use up `SILENCE_S`, and one that is only distant can still win.
+NEXT_ADDRESS_AFTER_S: Final = 0.3
+
+# How long callers wait after a pause, beyond two round trips, if the registry was silent before it.
+# A serverless function is paused before every request, so an outage must not cost it the whole
+# `SILENCE_S` each time.
+OUTAGE_WAIT_S: Final = 0.2
+
 # Whether a wait for a connection raises an error once every address has failed.
 GiveUp = Literal["always", "if_never_connected", "never"]
 
@@ -77,7 +94,7 @@ class Channel:
     """Maintains one connection to a registry between ``open`` and ``close``.
 
     One task runs ``_run``, which alternates between two phases. While the channel is disconnected,
-    ``_connect`` tries one address after another. While it is connected, ``_use_until_lost`` waits
+    ``_connect`` tries the addresses in turn. While it is connected, ``_use_until_lost`` waits
     until the connection closes or ``leave`` is called. After ``leave``, it switches to another
     node, or stays and backs off if it finds none.
 
@@ -110,7 +127,6 @@ class Channel:
         # its loss.
         self._latest_connection: NodeConnection | None = None
 
-        self.disconnected_at = self._loop.time()
         self.has_connected = False
         self._is_suspended = False
         self._is_closed = False
@@ -124,11 +140,10 @@ class Channel:
             self._failover.recall(known, former_members(options.registry))
         self._remembered = set(self._failover.addresses).difference(self._given)
 
-        # A timeout without a deadline around the current attempt, so that any task can interrupt
-        # it.
-        self._attempt_timeout: asyncio.Timeout | None = None
+        self._attempts: dict[asyncio.Task[NodeConnection], Address] = {}
 
-        self._has_skipped_first_node = False
+        self._silence = RegistrySilence()
+        self._hello_s = SILENCE_S  # That of the latest connection. Until then, any is possible.
 
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
@@ -183,6 +198,20 @@ class Channel:
         return not (self._is_static or self.has_connected or self._failover.has_tried_all)
 
     @property
+    def is_turned_away(self) -> bool:
+        """Whether a node has refused the credential, and none has ever admitted this client.
+
+        A missing or expired JWT does not count, because its issuer may be down too, and the next
+        one repairs the login.
+        """
+        if self.has_connected or not isinstance(self.refusal, Unauthenticated):
+            return False
+
+        registry = self.identity.registry
+        logs_in = registry is not None and registry.jwt_file is not None
+        return not (logs_in and isinstance(self.refusal, TokenExpired | UnreadableJwt))
+
+    @property
     def why_unreachable(self) -> str:
         """The failure reason for each address, or "" until all addresses have failed."""
         if not self._failover.has_tried_all:
@@ -226,12 +255,27 @@ class Channel:
                 raise self.unavailable()
             await self._changed.wait()
 
-    async def reconnect_after_pause(self, skip_after_s: float) -> NodeConnection:
-        """Return a connection after this process was frozen, for example by a serverless platform.
+    def unless_silent(
+        self, has_fallback: Callable[[], bool] = lambda: True
+    ) -> AbstractAsyncContextManager[None]:
+        """Return a context that raises ``TimeoutError`` once no node has responded for a while.
 
-        An outage may have ended while the process was frozen. If the channel is disconnected, it
-        therefore tries all addresses again without delay. A call is waiting, so the first node gets
-        only ``skip_after_s`` if there is another node.
+        Use it around a wait whose caller can do without the registry (see ``registry_silence``).
+        """
+        return self._silence.limit(has_fallback)
+
+    def note_pause(self) -> None:
+        """Give the registry a new chance, because an outage may have ended during a pause."""
+        limit_s = SILENCE_S
+        if self._silence.has_lasted:
+            limit_s = min(limit_s, OUTAGE_WAIT_S + 2 * self._hello_s)
+        self._silence.begin_again(limit_s)
+
+        if self._latest_connection is None:
+            self._start_over()  # The packets of the attempts may have been lost during the pause.
+
+    async def reconnect(self, *, give_up: GiveUp = "always") -> NodeConnection:
+        """Like ``connected``, but first try the addresses that have failed again, without delay.
 
         Raises:
             Unavailable: The channel is closed, or all addresses have failed again.
@@ -241,16 +285,9 @@ class Channel:
         while self._has_unhandled_loss and not self._is_closed:
             await self._changed.wait()
 
-        if self._latest_connection is None:
-            self._failover.start_over()
-            self._interrupt_attempt()  # Its packets may have been lost during the pause.
-
-        with suppress(TimeoutError):
-            async with asyncio.timeout(skip_after_s if self.has_choice else None):
-                return await self.connected(give_up="always")
-
-        self._skip_node()
-        return await self.connected(give_up="always")
+        if self._latest_connection is None and self._failover.has_failures:
+            self._start_over()
+        return await self.connected(give_up=give_up)
 
     @property
     def _has_unhandled_loss(self) -> bool:
@@ -285,30 +322,22 @@ class Channel:
     def _set_suspended(self, *, is_suspended: bool) -> None:
         if self._is_suspended != is_suspended:
             self._is_suspended = is_suspended
-            self._interrupt_attempt()
+            self._drop_attempts()
             self._notify_waiters()
 
     def limit_reconnect_delay(self, delay_ms: int) -> None:
         """Cap the delay between attempts, for a client that must reconnect before a lease ends."""
         self._failover.limit_delay(delay_ms)
 
-    def skip_first_node(self) -> None:
-        """Stop waiting for the first node, and try the next one. Later calls have no effect.
+    def _start_over(self) -> None:
+        self._failover.start_over()
+        self._drop_attempts()
 
-        A new client calls this method if a lookup is waiting, and the node is slow to respond.
-        """
-        if not self._has_skipped_first_node:
-            self._has_skipped_first_node = True
-            self._skip_node()
-
-    def _skip_node(self) -> None:
-        if self._latest_connection is None:
-            self._failover.skip()
-            self._interrupt_attempt()
-
-    def _interrupt_attempt(self) -> None:
-        if self._attempt_timeout is not None and not self._attempt_timeout.expired():
-            self._attempt_timeout.reschedule(0)  # A deadline in the past expires at once.
+    def _drop_attempts(self) -> None:
+        for task in self._attempts:
+            task.cancel()
+            task.add_done_callback(_close_unused)
+        self._attempts.clear()
 
     # The background task
 
@@ -326,19 +355,63 @@ class Channel:
             while self._is_suspended:
                 await self._changed.wait()
 
-            attempt = self._failover.next()
             try:
-                connection = await self._connect(attempt)
-            except TimeoutError:  # The attempt was interrupted.
-                continue
-            except WaypostError as error:
-                self._note_failed_attempt(attempt.address, error)
-            except Exception as error:
-                self._failover.failed(attempt.address, repr(error))
-                self._notify_waiters()
-                raise
-            else:
+                connection = await self._connect()
+            finally:
+                self._drop_attempts()
+            if connection is not None:
                 await self._use_until_lost(connection)
+
+    async def _connect(self) -> NodeConnection | None:
+        """Return the first connection, or None if all attempts have failed or were dropped."""
+        self._start_attempt()
+
+        while self._attempts:
+            has_untried = self._failover.has_untried(self._attempts.values())
+            await asyncio.wait(
+                self._attempts,
+                timeout=NEXT_ADDRESS_AFTER_S if has_untried else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+
+            for task in [task for task in self._attempts if task.done()]:
+                if connection := self._finish_attempt(task):
+                    return connection
+
+            is_slow = bool(self._attempts) and self._silence.is_awaited
+            if is_slow and self._failover.has_untried(self._attempts.values()):
+                self._start_attempt()
+        return None
+
+    def _start_attempt(self) -> None:
+        attempt = self._failover.next(self._attempts.values())
+
+        # Once its last address has failed, a new client uses its cache. By default, that attempt
+        # must therefore not time out before ``SILENCE_S``. With TLS, it has more time anyway.
+        registry = self.identity.registry
+        is_plaintext = not (registry and registry.fingerprint)
+        is_last = not self._failover.has_untried([*self._attempts.values(), attempt.address])
+        if self.is_starting and is_last and is_plaintext:
+            attempt = replace(attempt, timeout_factor=2)
+
+        task = asyncio.create_task(self._make_attempt(attempt), name="waypost attempt")
+        self._attempts[task] = attempt.address
+
+    async def _make_attempt(self, attempt: Attempt) -> NodeConnection:
+        await asyncio.sleep(attempt.wait_ms / 1000)
+        return await self._open_connection(attempt.address, attempt.timeout_factor)
+
+    def _finish_attempt(self, task: asyncio.Task[NodeConnection]) -> NodeConnection | None:
+        address = self._attempts.pop(task)
+        try:
+            return task.result()
+        except WaypostError as error:
+            self._note_failed_attempt(address, error)
+            return None
+        except Exception as error:
+            self._failover.failed(address, repr(error))
+            self._notify_waiters()
+            raise
 
     def _note_failed_attempt(self, address: Address, error: WaypostError) -> None:
         is_busy = isinstance(error, SlowHandshake)
@@ -348,25 +421,22 @@ class Channel:
         has_warned = isinstance(self.refusal, TokenExpired)
         if isinstance(error, TokenExpired) and not has_warned:
             log.warning(with_cause("Cannot connect to the registry", error))
-        if isinstance(error, Unauthenticated | WrongRegistry):
+        # Another registry at one address must not hide the refusal of this one.
+        is_other_registry = isinstance(error, WrongRegistry) and not self.is_turned_away
+        if isinstance(error, Unauthenticated) or is_other_registry:
             self.refusal = error
 
         log.debug("%s: %s", address, error)
         self._notify_waiters()
 
-    async def _connect(self, attempt: Attempt) -> NodeConnection:
-        """Make an attempt, and raise ``TimeoutError`` if it is interrupted."""
-        try:
-            async with asyncio.timeout(None) as self._attempt_timeout:
-                await asyncio.sleep(attempt.wait_ms / 1000)
-                return await self._open_connection(attempt.address, attempt.timeout_factor)
-        finally:
-            self._attempt_timeout = None
-
     async def _open_connection(self, address: Address, timeout_factor: int = 1) -> NodeConnection:
-        timeout_s = self._connect_timeout_s * timeout_factor
-        is_remembered = address in self._remembered
-        return await open_connection(address, timeout_s, self.identity, is_remembered=is_remembered)
+        return await open_connection(
+            address,
+            self._connect_timeout_s * timeout_factor,
+            self.identity,
+            is_remembered=address in self._remembered,
+            on_response=self._silence.begin_again,
+        )
 
     async def _use_until_lost(self, connection: NodeConnection) -> None:
         """Use ``connection``, and return when the client is disconnected.
@@ -407,7 +477,7 @@ class Channel:
 
     def _note_lost(self, connection: NodeConnection, why: str) -> None:
         self._latest_connection = None
-        self.disconnected_at = self._loop.time()
+        self._silence.restart_timer()  # The next connection needs the whole limit.
 
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
@@ -428,6 +498,7 @@ class Channel:
     def _use(self, connection: NodeConnection) -> None:
         """Make a connection the current one, and pass it to the waiters and the listener."""
         self._latest_connection = connection
+        self._hello_s = connection.hello_s
         self.node_search.reset()
         self._note_cluster(connection)
 
@@ -543,3 +614,8 @@ class Channel:
         """Resolve all addresses in advance, so that a failover does not wait for a name server."""
         for address in self._failover.addresses:
             server_names().prefetch(address.host)
+
+
+def _close_unused(attempt: asyncio.Task[NodeConnection]) -> None:
+    if not attempt.cancelled() and attempt.exception() is None:
+        attempt.result().abort("another attempt has replaced this one")

@@ -15,8 +15,7 @@ import asyncio
 import os
 import secrets
 import weakref
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, cast
 
@@ -24,6 +23,7 @@ from waypost._base.decoding import UNDECODABLE
 from waypost._base.installation import __version__
 from waypost._base.net.host_names import server_names
 from waypost._base.net.os_errors import failure_reason
+from waypost._base.net.silence import silence_timeout
 from waypost._base.os.forks import after_fork
 from waypost._base.protocol.access.addresses import Address
 from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
@@ -61,10 +61,6 @@ ID_MAX: Final = 2**32 - 1  # The largest frame id that fits the 32-bit field of 
 # of its clients reconnect at the same time, and their TLS handshakes queue up on the remaining
 # nodes. The longer timeout lets a client wait for its turn instead of starting over.
 TLS_TIMEOUT_FACTOR: Final = 3
-
-# `_response_timeout` splits a timeout into this many consecutive timers. If this process stalls,
-# only the current timer expires, so a stall uses up at most a quarter of the timeout.
-TIMEOUT_STEPS: Final = 4
 
 _HTTP_PORT: Final = (
     "That is an HTTP port, but this client uses the native protocol. Connect to the native port, "
@@ -147,12 +143,15 @@ class NodeConnection(asyncio.Protocol):
         # The node's response to the handshake. The attribute does not exist until it arrives.
         self.welcome: wire.Welcome
 
+        self.hello_s = 0.0  # How long the node took to respond to HELLO.
+
         self.is_going_away = False  # Whether the node has asked the client to move to another node.
 
         # The address of a less loaded node, if this node recommended one.
         self.redirect_address = ""
 
         # Callbacks, which the users of the connection replace
+        self.on_response: Callable[[], None] = _ignore  # Set by `open_connection`.
         self.on_data: Callable[[], None] = _ignore
         self.on_event: FrameHandler = _ignore
         self.on_written: OnWritten = _ignore
@@ -331,6 +330,7 @@ class NodeConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._liveness.note_received(self._loop.time())
         self.on_data()
+        self.on_response()
 
         try:
             for frame in self._reader.feed(data):
@@ -449,6 +449,7 @@ class NodeConnection(asyncio.Protocol):
 
     def keep_alive(self) -> None:
         """Start checking the node, at the intervals that it specified in the handshake."""
+        self.hello_s = self._liveness.last_received_at - self._liveness.last_sent_at
         self._liveness.start(self.welcome, self._loop.time())
         self._check_liveness()
 
@@ -501,39 +502,18 @@ class NodeConnection(asyncio.Protocol):
         return Unavailable(with_cause(f"The connection to {self.address} is closed", why))
 
 
-@asynccontextmanager
-async def _response_timeout(timeout_s: float) -> AsyncGenerator[None]:
-    """Apply a timeout that mostly excludes the time during which this process is stalled.
-
-    A process with thousands of clients, or on a busy machine, may read a response long after it
-    arrived. A plain timeout would then drop working connections, and reconnecting would add more
-    load. The timeout is therefore split into consecutive timers. If one timer fires late, the
-    remaining timers still run for their full duration.
-    """
-    loop = asyncio.get_running_loop()
-    step_s = timeout_s / TIMEOUT_STEPS
-    limit = asyncio.timeout(None)
-    timer: asyncio.TimerHandle
-
-    def step(left: int) -> None:
-        nonlocal timer
-        if left:
-            timer = loop.call_later(step_s, step, left - 1)
-        else:
-            limit.reschedule(loop.time())
-
-    timer = loop.call_later(step_s, step, TIMEOUT_STEPS - 1)
-    async with limit:
-        try:
-            yield
-        finally:
-            timer.cancel()
-
-
 async def open_connection(
-    address: Address, timeout_s: float, origin: ClientOrigin, *, is_remembered: bool = False
+    address: Address,
+    timeout_s: float,
+    origin: ClientOrigin,
+    *,
+    is_remembered: bool = False,
+    on_response: Callable[[], None] = lambda: None,
 ) -> NodeConnection:
-    """Connect to a node and perform the handshake. The timeout excludes the name lookup.
+    """Connect to a node and perform the handshake.
+
+    ``timeout_s`` limits the node's silence in each step after the name lookup. ``on_response`` is
+    called when TLS has been established, and for all data that the connection ever receives.
 
     An address that ``is_remembered`` from an earlier process is used only with a fingerprint.
 
@@ -550,7 +530,7 @@ async def open_connection(
 
     connection = NodeConnection(address, origin)
     connection.registry = registry
-    tls_began = asyncio.Event()
+    is_connected = asyncio.Event()  # Set once the TCP handshake is done.
     if fingerprint:
         timeout_s *= TLS_TIMEOUT_FACTOR
 
@@ -559,21 +539,40 @@ async def open_connection(
         has_token = bool(
             registry and registry.token and not is_own_operator(registry.token, addresses)
         )
-        async with _response_timeout(timeout_s):
+        async with silence_timeout(timeout_s) as silence:
+
+            def note_connected() -> None:
+                is_connected.set()
+                silence.heard()
+
+            def note_response() -> None:
+                silence.heard()
+                on_response()
+
+            connection.on_response = note_response
             await connect_to_node(
-                connection, addresses, address.port, fingerprint, tls_began.set, has_token=has_token
+                connection,
+                addresses,
+                address.port,
+                fingerprint,
+                note_connected,
+                has_token=has_token,
             )
+            if fingerprint:
+                note_response()
+            else:
+                note_connected()
+
             if jwt_file is None:
                 body = await _say_hello(connection, origin, registry.token if registry else "")
             else:
                 body = await _log_in(connection, origin, jwt_file)
         connection.welcome = wire.decode_welcome(body)
     except TimeoutError:
-        is_connected = connection.is_open or tls_began.is_set()
-        what = "no handshake response" if is_connected else "no response"
+        what = "no handshake response" if is_connected.is_set() else "no response"
         why = f"{what} within {timeout_s:g} s"
         connection.abort(why)
-        if tls_began.is_set():
+        if fingerprint and is_connected.is_set():
             raise SlowHandshake(why) from None
         raise Unavailable(why) from None
     except OSError as error:
@@ -589,6 +588,7 @@ async def open_connection(
             add_advice(error, registry.advice)
         raise
 
+    connection.on_response = on_response
     connection.keep_alive()
     if jwt_file is not None:
         origin.login.renew_on(connection, jwt_file)

@@ -19,7 +19,7 @@ Invariants: ``_at`` is the index of the next address, and ``_failures`` counts t
 the last stable connection. This module reads no clock and uses an injected random source.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -88,6 +88,10 @@ class NodeFailover:
         return len(self._order) > 1
 
     @property
+    def has_failures(self) -> bool:
+        return self._failures > 0
+
+    @property
     def has_tried_all(self) -> bool:
         """Whether every address has failed since the last stable connection."""
         return self._failures >= len(self._order)
@@ -122,7 +126,14 @@ class NodeFailover:
         order = self._order + _shuffled(others, self._random)
         self._order = sorted(order, key=lambda address: address in former)
 
-    def next(self) -> Attempt:
+    def has_untried(self, pending: Collection[Address]) -> bool:
+        """Return True if the first round has an address that has not failed and is not pending."""
+        return self._failures + len(pending) < len(self._order)
+
+    def next(self, pending: Collection[Address] = ()) -> Attempt:
+        """Return the next attempt. ``pending`` has the addresses that are still being tried."""
+        while self._order[self._at] in pending:
+            self._advance_from(self._order[self._at])
         return Attempt(self._order[self._at], self._wait_ms(), self._timeout_factor())
 
     def _wait_ms(self) -> int:
@@ -170,10 +181,6 @@ class NodeFailover:
     def start_over(self) -> None:
         """Try every address without delay again, as if none of them had failed."""
         self._failures = 0
-
-    def skip(self) -> None:
-        """Move on to the next address without counting a failure."""
-        self._advance_from(self._order[self._at])
 
     def moved(self, address: Address) -> None:
         if address not in self._order:

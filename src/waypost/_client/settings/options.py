@@ -48,7 +48,7 @@ class ConnectOptions(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     registry: ConnectionString | None = None
 
     timeout_s: float = TIMEOUT_S  # The time limit for a request, including retries.
-    connect_timeout_s: float = CONNECT_TIMEOUT_S  # The time limit for connecting to one address.
+    connect_timeout_s: float = CONNECT_TIMEOUT_S  # The limit for each step of connecting.
 
     # The directory for cached instances, or None to cache them in memory only.
     cache_dir: Path | None = None

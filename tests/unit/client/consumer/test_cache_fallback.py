@@ -1,4 +1,4 @@
-"""A consumer uses its disk cache promptly if the nodes are silent, and only then."""
+"""A consumer uses its disk cache if the nodes are silent, and only then."""
 
 import asyncio
 import time
@@ -75,7 +75,7 @@ async def provider() -> AsyncIterator[int]:
 
 @pytest.mark.virtual_time
 @BOTH_LOOKUPS
-async def test_cache_is_used_within_a_second_if_all_nodes_are_silent(
+async def test_cache_is_used_after_2_s_if_all_nodes_are_silent(
     tmp_path: Path, watches: bool
 ) -> None:
     async with scripted() as first, scripted() as second:
@@ -85,13 +85,13 @@ async def test_cache_is_used_within_a_second_if_all_nodes_are_silent(
             began_s = time.monotonic()
 
             assert await source_of_lookup(registry, watches=watches) == "disk"
-            assert time.monotonic() - began_s < 1
+            assert 2 <= time.monotonic() - began_s < 2.5
 
 
 @pytest.mark.virtual_time
 @BOTH_LOOKUPS
 @pytest.mark.parametrize("sends_last_frame", [False, True])
-async def test_cache_is_used_within_a_second_if_the_connected_node_is_silent(
+async def test_cache_is_used_after_2_s_if_the_connected_node_is_silent(
     tmp_path: Path, watches: bool, sends_last_frame: bool
 ) -> None:
     async with scripted() as node:
@@ -103,7 +103,7 @@ async def test_cache_is_used_within_a_second_if_the_connected_node_is_silent(
                 asyncio.get_running_loop().call_later(0.1, node.peer.send, wire.PONG, 0, 0)
 
             assert await source_of_lookup(registry, watches=watches) == "disk"
-            assert time.monotonic() - began_s < 1
+            assert 2 <= time.monotonic() - began_s < 2.5
 
 
 @pytest.mark.virtual_time
@@ -114,7 +114,7 @@ async def test_resolve_waits_for_a_slow_node_if_it_cannot_use_the_cache(
     async with scripted() as node:
         serve(node, port=1)
         respond = node.responders[wire.RESOLVE]
-        node.responders[wire.RESOLVE] = partial(asyncio.get_running_loop().call_later, 0.9, respond)
+        node.responders[wire.RESOLVE] = partial(asyncio.get_running_loop().call_later, 2.5, respond)
         address = await fill_cache(tmp_path, [node], [record("old")] if is_fresh else [])
         async with connect_here(address, cache_dir=tmp_path) as registry:
             result = await registry.resolve("orders", max_stale=60 if is_fresh else None)
@@ -124,7 +124,7 @@ async def test_resolve_waits_for_a_slow_node_if_it_cannot_use_the_cache(
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("is_connected", [False, True])
-async def test_cached_suspect_is_picked_within_a_second(tmp_path: Path, is_connected: bool) -> None:
+async def test_cached_suspect_is_picked_after_2_s(tmp_path: Path, is_connected: bool) -> None:
     async with scripted() as node, tcp_server(lambda *_: asyncio.sleep(0)) as port:
         cache = ServiceCache(tmp_path, str(node.address))
         suspect = replace(record("old", host="127.0.0.1", port=port), suspect=True)
@@ -139,7 +139,7 @@ async def test_cached_suspect_is_picked_within_a_second(tmp_path: Path, is_conne
 
             async with registry.service("orders").call() as instance:
                 assert instance.id == "old"
-            assert time.monotonic() - began_s < 1
+            assert 2 <= time.monotonic() - began_s < 2.5
 
 
 @pytest.mark.virtual_time
@@ -165,16 +165,17 @@ async def test_empty_cache_entry_does_not_replace_a_slow_node(
     tmp_path: Path, watches: bool
 ) -> None:
     async with scripted() as node:
-        serve(node, port=1, after_s=0.8)
+        serve(node, port=1, after_s=2.5)
         address = await fill_cache(tmp_path, [node], [])
         async with connect_here(address, cache_dir=tmp_path) as registry:
+            core_of(registry).channel._connect_timeout_s = 3
             assert await source_of_lookup(registry, watches=watches) == "follower"
 
 
 @pytest.mark.slow
 async def test_call_waits_for_a_slow_node_if_the_cached_instances_are_gone(tmp_path: Path) -> None:
     async with scripted() as node, provider() as port:
-        serve(node, port, after_s=1.0)
+        serve(node, port, after_s=2.5)
         gone = record("old", host="127.0.0.1", port=free_port())
         address = await fill_cache(tmp_path, [node], [gone])
         async with (

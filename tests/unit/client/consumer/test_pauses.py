@@ -1,4 +1,4 @@
-"""A client refreshes its views after a pause, and waits only briefly for the registry.
+"""A client refreshes its views after a pause, and waits only while the registry responds.
 
 A sleeping machine is imitated: the wall clock jumps, and the packets sent meanwhile are lost.
 tests/system/processes/test_frozen_consumers.py freezes real processes.
@@ -22,6 +22,7 @@ from tests.support.waiting import wait_until
 from waypost._base.os.client_thread import client_loop_of
 from waypost._base.protocol.access.addresses import Address
 from waypost._client.consumer import pauses
+from waypost._client.link import registry_silence
 from waypost._client.registry import core_of
 
 
@@ -87,7 +88,7 @@ async def laptop(monkeypatch: pytest.MonkeyPatch, port: int = 1) -> AsyncIterato
 @pytest.fixture
 def long_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let calls wait for as long as a busy machine needs, and forever for a silent registry."""
-    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 600)
+    monkeypatch.setattr(registry_silence.RegistrySilence, "_give_up", lambda _: None)
 
 
 @pytest.mark.slow
@@ -136,7 +137,7 @@ async def test_first_post_after_sleep_goes_to_the_new_instance(
 async def test_call_that_reaches_no_instance_waits_for_the_refresh(
     monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 0)
+    monkeypatch.setattr(pauses.PauseDetector, "_hold_calls", lambda _: asyncio.sleep(0))
     async with (
         replicas(count=1, dead=1) as servers,
         laptop(monkeypatch, servers.ports[1]) as machine,
@@ -199,24 +200,22 @@ async def test_quiet_client_sends_no_request(monkeypatch: pytest.MonkeyPatch) ->
 
 @pytest.mark.virtual_time
 async def test_second_pause_of_an_outage_waits_less(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 0)
     async with laptop(monkeypatch) as machine:
         machine.is_offline, machine.slept_s = True, 3_600
         await (orders := machine.client.service("orders")).ready()
-        monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 600)
         machine.slept_s *= 2
+        began_s = time.monotonic()
 
         await orders.ready()
 
-        assert not core_of(machine.client).pauses._trip.done()
+        assert time.monotonic() - began_s < 0.25
 
 
 async def test_pick_does_not_hang_while_the_client_loop_is_blocked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(pauses, "REGISTRY_WAIT_S", 0)
-    monkeypatch.setattr(pauses, "_STUCK_S", 0.05)
     async with laptop(monkeypatch) as machine:
+        monkeypatch.setattr(pauses.PauseDetector, "caller_timeout_s", 0.05)
         orders, log_handlers_lock = machine.client.service("orders"), threading.Lock()
         with log_handlers_lock:
             client_loop_of(machine.client).soon(log_handlers_lock.acquire)
