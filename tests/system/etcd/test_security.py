@@ -277,10 +277,46 @@ async def test_wrong_credentials_and_permissions_are_reported(guarded: EtcdServe
 async def test_preflight_lists_every_failed_check(guarded: EtcdServer) -> None:
     client = EtcdClient(_user(guarded))
     allowed = await preflight(client, "/mine")
-    elsewhere = await preflight(client, "/other", state_bytes=1 << 30)
+    elsewhere = await preflight(client, "/other")
     client.close()
 
     assert allowed == []
     reported = " | ".join(elsewhere)
-    for what in ("transaction check failed", "permission denied", "exceeds the default quota"):
+    for what in ("transaction check failed", "permission denied"):
         assert what in reported, reported
+
+
+async def test_preflight_compares_the_state_with_the_quota(guarded: EtcdServer) -> None:
+    root = EtcdSettings(endpoints=(guarded.endpoint,), user="root", password="top")
+    with closing(EtcdClient(root)) as client:
+        (finding,) = await preflight(client, "/mine", state_bytes=1 << 30)
+
+    assert "exceeds the default quota" in finding
+
+
+async def test_preflight_reports_a_wrong_password_once(guarded: EtcdServer) -> None:
+    with closing(EtcdClient(_user(guarded, password="guess"))) as client:
+        (finding,) = await preflight(client, "/mine")
+
+    assert "authentication failed" in finding
+
+
+async def test_registry_runs_without_the_calls_that_only_root_may_make(
+    guarded: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """etcd 3.6.5 refuses the status, and 3.5.28 also the alarms. All versions refuse this call."""
+    for method in "STATUS", "ALARM":
+        monkeypatch.setattr(rpc, method, "/etcdserverpb.Auth/UserList")
+
+    first = _user(guarded, prefix="/mine/first")
+    with closing(EtcdClient(first)) as client:
+        await create_registry(client, first.prefix)
+    async with diskless(first) as node:
+        await node.add(1)
+
+    access = EtcdSettings(endpoints=(), user="waypost", password="secret")
+    async with running(NodeConfig(name="a", data_dir=str(tmp_path), etcd=access)) as node:
+        settings = {"endpoints": guarded.endpoint, "prefix": "/mine/switched"}
+        request = ClusterRequest("switch", engine="etcd", settings=settings)
+        assert (await node.registry.admin.cluster(request)).engine == "etcd"
+        await node.add(1)

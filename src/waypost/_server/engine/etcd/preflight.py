@@ -9,7 +9,7 @@ to join, so it checks itself before it takes its name in etcd (``require_compati
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
 from typing import Final
 
 from waypost._base.net.host_port import split_host_port
@@ -123,17 +123,8 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
     The tests use temporary keys under ``root``. ``state_bytes`` is the size of a registry snapshot.
     """
     scratch = f"{root.rstrip('/')}/preflight/{new_ulid().decode()}/".encode()
-    findings: list[str] = []
     try:
-        size = await client.database_bytes()
-        alarms = await client.alarms()
-        findings += [_ALARMS[alarm] for alarm in alarms if alarm in _ALARMS]
-        if size + 3 * state_bytes > QUOTA_DEFAULT:
-            findings.append(
-                f"The etcd database uses {size >> 20} MiB and three snapshots need "
-                f"{3 * state_bytes >> 20} MiB, which exceeds the default quota of "
-                f"{QUOTA_DEFAULT >> 20} MiB. Defragment etcd, or raise --quota-backend-bytes."
-            )
+        findings = await _check_database(client, state_bytes)
     except WaypostError as error:
         return [f"The status check failed: {error.message.rstrip('.')}."]
 
@@ -201,6 +192,37 @@ async def _allows_anonymous_access(settings: EtcdSettings) -> bool:
             return False
         await client.delete(key)
         return True
+
+
+async def _check_database(client: EtcdClient, state_bytes: int) -> list[str]:
+    """Return the problems that etcd's alarms and size show, as far as this user may read them."""
+    findings: list[str] = []
+    with _skipped_if_only_for_root():
+        findings += [_ALARMS[alarm] for alarm in await client.alarms() if alarm in _ALARMS]
+
+    with _skipped_if_only_for_root():
+        size = await client.database_bytes()
+        if size + 3 * state_bytes > QUOTA_DEFAULT:
+            findings.append(
+                f"The etcd database uses {size >> 20} MiB and three snapshots need "
+                f"{3 * state_bytes >> 20} MiB, which exceeds the default quota of "
+                f"{QUOTA_DEFAULT >> 20} MiB. Defragment etcd, or raise --quota-backend-bytes."
+            )
+    return findings
+
+
+@contextlib.contextmanager
+def _skipped_if_only_for_root() -> Generator[None]:
+    """Ignore a missing permission, but not a failed login.
+
+    etcd 3.6.0 to 3.6.11 and some releases of 3.5 report the size only to the role root, and 3.5.28
+    also the alarms. With an alarm, the checks that write fail anyway.
+    """
+    try:
+        yield
+    except Invalid as error:
+        if "permission denied" not in error.message:
+            raise
 
 
 async def _check_txn(client: EtcdClient, scratch: bytes) -> None:

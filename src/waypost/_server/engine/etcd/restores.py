@@ -143,7 +143,7 @@ async def _raft_index(client: EtcdClient, revision: int) -> int:
     """Return a Raft index at which etcd had reached ``revision``, or ``_UNKNOWN_INDEX``."""
     try:
         header, index = await client.raft_index()
-    except Invalid:  # With authentication, etcd 3.6 reports its status only to the root role.
+    except Invalid:  # etcd 3.6.0 to 3.6.11 report their status only to the role root.
         return _UNKNOWN_INDEX
     if header.revision < revision:
         raise TimedOut(f"The etcd at {client.endpoint} lags behind its cluster. Try again.")
