@@ -169,12 +169,13 @@ async def test_consumer_follows_only_the_redirects_of_services() -> None:
             assert (len(front.requests), len(service.requests)) == (5, 1)
 
 
-def fetch(way: str, proxy: str, url: str) -> None:
+def fetch(way: str, proxy: str, url: str, trust_env: bool = True) -> None:
     """Request a URL through a proxy, which the program names in one of the libraries' ways."""
     library, _, form = way.partition(" ")
     proxies = {"http": proxy, "https": proxy}
     if library == "requests":
         with requests.Session() as session:
+            session.trust_env = trust_env
             if "adapter" in form:
                 session.mount(url, waypost.requests.Adapter())
             if "session" in form:
@@ -189,7 +190,7 @@ def fetch(way: str, proxy: str, url: str) -> None:
     elif library == "urllib":
         urllib.request.build_opener(urllib.request.ProxyHandler(proxies)).open(url).close()
     elif library == "aiohttp" or form == "async":
-        asyncio.run(fetch_async(library, form, proxy, url))
+        asyncio.run(fetch_async(library, form, proxy, url, trust_env))
     else:
         module = import_module(library)
         options: dict[str, Any] = {"proxy": proxy}
@@ -197,29 +198,38 @@ def fetch(way: str, proxy: str, url: str) -> None:
             options = {"mounts": {url.rstrip("/"): module.HTTPTransport(proxy=proxy, verify=False)}}
         elif form == "adapter":
             options = {"transport": getattr(waypost, library).Transport(proxy=proxy, verify=False)}
-        with module.Client(verify=False, **options) as http:
+        elif form == "transport":
+            transport = module.HTTPTransport(proxy=proxy, verify=False, trust_env=trust_env)
+            options = {"transport": transport}
+            trust_env = True
+        with module.Client(verify=False, trust_env=trust_env, **options) as http:
             http.get(url)
 
 
-async def fetch_async(library: str, form: str, proxy: str, url: str) -> None:
+async def fetch_async(library: str, form: str, proxy: str, url: str, trust_env: bool) -> None:
     if library == "aiohttp":
         middlewares = [waypost.aiohttp.balanced()] if form == "adapter" else []
-        async with aiohttp.ClientSession(proxy=proxy, middlewares=middlewares) as session:
+        session = aiohttp.ClientSession(proxy=proxy, middlewares=middlewares, trust_env=trust_env)
+        async with session:
             await (await session.get(url)).read()
     else:
-        async with import_module(library).AsyncClient(proxy=proxy, verify=False) as http:
+        client_class = import_module(library).AsyncClient
+        async with client_class(proxy=proxy, verify=False, trust_env=trust_env) as http:
             await http.get(url)
 
 
-@pytest.mark.parametrize(
+EVERY_PROXY = pytest.mark.parametrize(
     "way",
     [
         *("requests", "requests all", "requests session", "requests adapter"),
         *("requests adapter session", "urllib3", "urllib", "aiohttp", "aiohttp adapter"),
-        *("httpx", "httpx async", "httpx mounts", "httpx adapter"),
+        *("httpx", "httpx async", "httpx mounts", "httpx adapter", "httpx transport"),
         *("httpx2", "httpx2 async", "httpx2 mounts", "httpx2 adapter"),
     ],
 )
+
+
+@EVERY_PROXY
 async def test_only_a_chosen_proxy_gets_the_request(
     way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,6 +248,22 @@ async def test_only_a_chosen_proxy_gets_the_request(
             fetch, way, url_of(inherited), URL
         )  # An SDK passes it on like this.
         assert (len(inherited.requests), len(service.requests)) == (0, 1)
+
+
+@EVERY_PROXY
+async def test_proxy_that_cannot_come_from_the_environment_gets_the_request(
+    way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    patch()
+    async with orders() as service, replicas(count=1) as proxy:
+        monkeypatch.setenv("https_proxy", url_of(proxy))  # No library uses it for an http:// URL.
+        await asyncio.to_thread(fetch, way, url_of(proxy), URL)
+        assert (len(proxy.requests), len(service.requests)) == (1, 0)
+
+        if not way.startswith("urllib"):  # These two have no such setting.
+            monkeypatch.setenv("http_proxy", url_of(proxy))
+            await asyncio.to_thread(fetch, way, url_of(proxy), URL, trust_env=False)
+            assert (len(proxy.requests), len(service.requests)) == (2, 0)
 
 
 GRPC_PROGRAM = """

@@ -71,7 +71,9 @@ def install(module: Any, registry: Any) -> None:
         # A ``ProxyHandler`` asks about every proxy, but does not say which. Its method cannot be
         # patched instead, because the existing handlers have already bound it.
         caller = sys._getframe(1)  # pyright: ignore[reportPrivateUsage]
-        return not (caller.f_code is proxy_open_code and is_chosen(caller.f_locals["proxy"]))
+        if caller.f_code is not proxy_open_code:
+            return True
+        return not is_chosen(caller.f_locals["proxy"], caller.f_locals["type"])
 
     module.AbstractHTTPHandler.do_open = do_open
     module.proxy_bypass = proxy_bypass

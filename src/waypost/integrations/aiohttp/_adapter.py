@@ -204,10 +204,11 @@ def balanced(balancer: Balancer | None = None) -> ClientMiddlewareType:
     router = router_of(balancer)
 
     async def middleware(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
-        if request.proxy is not None and is_chosen(request.proxy):
+        url = request.url
+        proxy = request.proxy
+        if proxy is not None and is_chosen(proxy, url.scheme, trusts_env=request.session.trust_env):
             return await send_to_other_host(handler, request)
 
-        url = request.url
         host = url.raw_host or ""
         port = url.explicit_port
         route = router.routes.get(host) if port is None else None  # This is the cached route.

@@ -17,7 +17,7 @@ from waypost.integrations._client_patches import (
     require,
     with_method,
 )
-from waypost.integrations.httpx._internals import annotate_redirects
+from waypost.integrations.httpx._internals import IGNORES_ENVIRONMENT, annotate_requests
 lazy from waypost._base.net.host_port import url_host
 lazy from waypost._client.calls.chosen_proxy import is_chosen
 lazy from waypost.integrations._library_changes import warn_of_missing
@@ -31,7 +31,7 @@ _POOL_LIMITS: Final = "max_connections", "max_keepalive_connections", "keepalive
 
 def install(module: Any, registry: Any) -> None:
     require(module, (0, 25, 1))
-    annotate_redirects(module)
+    annotate_requests(module)
     sync_class = module.HTTPTransport
     async_class = module.AsyncHTTPTransport
     original_handle = sync_class.handle_request
@@ -39,7 +39,7 @@ def install(module: Any, registry: Any) -> None:
 
     @wraps(original_handle)
     def handle_request(self: Any, request: Any) -> Any:
-        if is_service(request.url.raw_host.decode()):
+        if is_service(request.url.raw_host.decode()) and not _has_chosen_proxy(self, request):
             unpatched_class = with_method(sync_class, "handle_request", original_handle)
             if adapter := _adapter_of(self, unpatched_class, module, registry):
                 return adapter.handle_request(request)
@@ -47,7 +47,7 @@ def install(module: Any, registry: Any) -> None:
 
     @wraps(original_handle_async)
     async def handle_async_request(self: Any, request: Any) -> Any:
-        if is_service(request.url.raw_host.decode()):
+        if is_service(request.url.raw_host.decode()) and not _has_chosen_proxy(self, request):
             unpatched_class = with_method(
                 async_class, "handle_async_request", original_handle_async
             )
@@ -55,6 +55,8 @@ def install(module: Any, registry: Any) -> None:
                 return await adapter.handle_async_request(request)
         return await original_handle_async(self, request)
 
+    sync_class.__init__ = _noting_trust(sync_class.__init__)
+    async_class.__init__ = _noting_trust(async_class.__init__)
     sync_class.close = _also_closing_adapter(sync_class.close)
     sync_class.__exit__ = _also_closing_adapter(sync_class.__exit__)
     async_class.aclose = _also_closing_async_adapter(async_class.aclose)
@@ -99,10 +101,6 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
 
     try:
         pool = transport._pool
-        proxy = getattr(pool, "_proxy_url", None)
-        if proxy and is_chosen(f"{proxy.scheme.decode()}://{_authority_of(proxy)}"):
-            return None
-
         options = {name: getattr(pool, f"_{name}") for name in _POOL_OPTIONS}
         limits = {name: getattr(pool, f"_{name}") for name in _POOL_LIMITS}
         options["limits"] = module.Limits(**limits)
@@ -125,8 +123,27 @@ def _adapter_of(transport: Any, unpatched_class: Any, module: Any, registry: Any
     return transport.__dict__.setdefault(POOLS, adapter)
 
 
-def _authority_of(url: Any) -> str:
-    return f"{url_host(url.host.decode())}:{url.port or ''}"
+def _noting_trust(original_init: Any) -> Any:
+    """Make a transport keep its ``trust_env``, which the libraries use only for certificates."""
+
+    @wraps(original_init)
+    def init(self: Any, *arguments: Any, **options: Any) -> None:
+        original_init(self, *arguments, **options)
+        self.waypost_trusts_env = options.get("trust_env", True)
+
+    return init
+
+
+def _has_chosen_proxy(transport: Any, request: Any) -> bool:
+    pool = getattr(transport, "_pool", None)  # If it is missing, ``_adapter_of`` warns.
+    proxy = getattr(pool, "_proxy_url", None)
+    if proxy is None:
+        return False
+
+    url = f"{proxy.scheme.decode()}://{url_host(proxy.host.decode())}:{proxy.port or ''}"
+    client_trusts_env = IGNORES_ENVIRONMENT not in request.extensions
+    trusts_env = client_trusts_env and getattr(transport, "waypost_trusts_env", True)
+    return is_chosen(url, request.url.scheme, trusts_env=trusts_env)
 
 
 def _also_closing_adapter(original_close: Any) -> Any:

@@ -4,15 +4,43 @@ import sys
 from collections.abc import Callable
 from functools import cache, partial, wraps
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 from waypost.integrations import REDIRECTED_BY
 from waypost.integrations._library_changes import warn_of_missing
 
+# The extension of a request whose client has `trust_env=False`. A redirect copies it.
+IGNORES_ENVIRONMENT: Final = "waypost_ignores_environment"
+
+
+@cache
+def annotate_requests(module: Any) -> None:
+    """Make all clients of a library note on a request what its transport cannot see."""
+    annotate_redirects(module)
+    _annotate_trust(module)
+
+
+def _annotate_trust(module: Any) -> None:
+    try:
+        client_class = module._client.BaseClient
+        # Both kinds of client call this method once for each request that they send.
+        original_build = client_class._build_request_auth
+    except AttributeError as error:
+        warn_of_missing(module, str(error.name), "calls by name ignore a client's trust_env=False")
+        return
+
+    @wraps(original_build)
+    def build(self: Any, request: Any, *arguments: Any, **options: Any) -> Any:
+        if not self.trust_env:
+            request.extensions = {**request.extensions, IGNORES_ENVIRONMENT: True}
+        return original_build(self, request, *arguments, **options)
+
+    client_class._build_request_auth = build
+
 
 @cache
 def annotate_redirects(module: Any) -> None:
-    """Make all clients of a library set ``REDIRECTED_BY``, and change nothing else.
+    """Make all clients of a library set ``REDIRECTED_BY``.
 
     The extension holds the origin that has redirected to the request. A transport cannot find that
     origin by itself, because another transport may have requested it.

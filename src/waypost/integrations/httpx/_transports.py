@@ -25,7 +25,11 @@ from waypost.integrations import REDIRECTED_BY
 from waypost.integrations.httpx._call import AsyncHttpxCall, SyncHttpxCall, TransportState
 from waypost.integrations.httpx._connections import InstanceTransport
 from waypost.integrations.httpx._deferred_context import DeferredContext
-from waypost.integrations.httpx._internals import annotate_redirects, proxy_transport
+from waypost.integrations.httpx._internals import (
+    IGNORES_ENVIRONMENT,
+    annotate_requests,
+    proxy_transport,
+)
 from waypost.integrations.httpx._library import HttpxLibrary
 from waypost.model import Instance
 
@@ -48,7 +52,7 @@ class TransportOptions(TypedDict, total=False):
         http2: Whether to allow HTTP/2.
         limits: The connection pool limits, which apply to each instance separately.
         proxy: The proxy for all requests, which are then not balanced. A call to a service
-            bypasses only a proxy that the environment names.
+            bypasses only a proxy that the environment names, and none with ``trust_env=False``.
         uds: The path of a Unix socket to connect to instead of the host.
         local_address: The local IP address to connect from.
         retries: How often the library retries a failed connection to the same address.
@@ -107,10 +111,11 @@ class _AnyTransport:
         # A client of either library may use this transport.
         for library_name in _LIBRARIES:
             if library := sys.modules.get(library_name):
-                annotate_redirects(library)
+                annotate_requests(library)
 
         proxy = options.get("proxy")
-        self._has_chosen_proxy = is_chosen(getattr(proxy, "url", proxy))
+        self._proxy = getattr(proxy, "url", proxy)
+        self._trusts_env = options.get("trust_env", True)
 
         module = self._library.module
         context = _shared_ssl_context(module, options)
@@ -137,6 +142,10 @@ class _AnyTransport:
         """A regular client, which is used only to choose the proxy for another host."""
         options = {name: self._options[name] for name in _CLIENT_OPTIONS if name in self._options}
         return getattr(self._library.module, f"{self._class_prefix}Client")(**options)
+
+    def _has_chosen_proxy(self, request: Any) -> bool:
+        trusts_env = self._trusts_env and IGNORES_ENVIRONMENT not in request.extensions
+        return is_chosen(self._proxy, request.url.scheme, trusts_env=trusts_env)
 
     def _for_other_host(self, url: Any) -> Any:
         """Return the transport for a host that is not a service.
@@ -250,7 +259,7 @@ class SyncHttpxTransport(_AnyTransport):
         url = request.url
         scheme = request.url.scheme
         route = self._router.find(url.host, url.port, scheme)
-        if route is None or self._has_chosen_proxy:
+        if route is None or (self._proxy and self._has_chosen_proxy(request)):
             return self._for_other_host(url).handle_request(request)
 
         if REDIRECTED_BY in request.extensions:
@@ -312,7 +321,7 @@ class AsyncHttpxTransport(_AnyTransport):
         url = request.url
         scheme = request.url.scheme
         route = await self._router.find_async(url.host, url.port, scheme)
-        if route is None or self._has_chosen_proxy:
+        if route is None or (self._proxy and self._has_chosen_proxy(request)):
             return await self._for_other_host(url).handle_async_request(request)
 
         if REDIRECTED_BY in request.extensions:

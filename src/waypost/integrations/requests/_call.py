@@ -85,10 +85,11 @@ def send_by_name(
 def _chosen_proxy(request: requests.PreparedRequest, proxies: Mapping[str, str]) -> str | None:
     """Return the proxy that requests would select if the environment named none."""
     url = request.url or ""
+    scheme = urlsplit(url).scheme
     remaining = dict(proxies)
     of_session = dict(getattr(request, SESSION_PROXIES, {}))
 
-    while (proxy := select_proxy(url, remaining)) and not is_chosen(proxy):
+    while (proxy := select_proxy(url, remaining)) and not is_chosen(proxy, scheme):
         for key in [key for key, value in remaining.items() if value == proxy]:
             del remaining[key]
             if key in of_session:

@@ -6,6 +6,7 @@ An adapter sees neither the session nor the responses of the session's other ada
 from functools import cache, wraps
 from typing import Any, Final
 
+from waypost._client.calls.chosen_proxy import TRUSTS_ENVIRONMENT
 from waypost.integrations import REDIRECTED_BY
 
 # The attribute of a request with `session.proxies`, which the environment can override.
@@ -14,9 +15,10 @@ SESSION_PROXIES: Final = "waypost_session_proxies"
 
 @cache
 def annotate_requests(session_class: Any) -> None:
-    """Make all sessions set ``REDIRECTED_BY`` and ``SESSION_PROXIES``, and change nothing else."""
+    """Make all sessions set ``REDIRECTED_BY``, ``SESSION_PROXIES`` and ``TRUSTS_ENVIRONMENT``."""
     original_prepare = session_class.prepare_request
     original_rebuild = session_class.rebuild_method
+    original_send = session_class.send
 
     @wraps(original_prepare)
     def prepare_request(self: Any, request: Any) -> Any:
@@ -32,5 +34,11 @@ def annotate_requests(session_class: Any) -> None:
         setattr(prepared_request, REDIRECTED_BY, str(response.url))
         setattr(prepared_request, SESSION_PROXIES, self.proxies)
 
+    @wraps(original_send)
+    def send(self: Any, *arguments: Any, **options: Any) -> Any:
+        with TRUSTS_ENVIRONMENT.set(self.trust_env):
+            return original_send(self, *arguments, **options)
+
+    session_class.send = send
     session_class.prepare_request = prepare_request
     session_class.rebuild_method = rebuild_method

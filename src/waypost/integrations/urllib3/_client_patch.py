@@ -50,7 +50,7 @@ def install(module: Any, registry: Any) -> None:
             not is_service(self.host)
             or hasattr(self, "waypost_is_instance")
             or self.pool is None  # The pool is closed, so urllib3 raises its own error.
-            or is_chosen(_proxy_of(self))
+            or is_chosen(_proxy_of(self), self.scheme)
         ):
             return original_urlopen(self, *arguments, **options)
         return open_by_name(self, balancer_for(registry), original_urlopen, arguments, options)
@@ -74,10 +74,17 @@ def install(module: Any, registry: Any) -> None:
         return pool
 
     @wraps(pool_through_proxy)
-    def connection_from_host(self: Any, host: str | None, *arguments: Any, **options: Any) -> Any:
-        is_direct = is_service(host) and not is_chosen(self.proxy)
+    def connection_from_host(
+        self: Any,
+        host: str | None,
+        port: int | None = None,
+        scheme: str | None = "http",
+        *arguments: Any,
+        **options: Any,
+    ) -> Any:
+        is_direct = is_service(host) and not is_chosen(self.proxy, scheme)
         find = manager_class.connection_from_host if is_direct else pool_through_proxy
-        return find(self, host, *arguments, **options)
+        return find(self, host, port, scheme, *arguments, **options)
 
     pool_class.urlopen = urlopen
     pool_class.close = close
