@@ -33,6 +33,8 @@ class Site:
         statuses = self.statuses
 
         class Handler(SimpleHTTPRequestHandler):
+            extensions_map = {".cgi": "application/wasm"}  # noqa: RUF012
+
             def do_GET(self) -> None:
                 if has_etags and self.headers["If-None-Match"] == ETAG:
                     self.send_response(HTTPStatus.NOT_MODIFIED)
@@ -55,6 +57,9 @@ class Site:
             build.mkdir()
             (build / "index.html").write_text(f"<title>{version}</title><script src=a.js></script>")
             (build / "a.js").write_text(f"var version = '{version}'")
+            (build / "sw.js").write_text(f"onmessage = e => e.source.postMessage('{version}')")
+            (build / "data.json").write_text(f'"{version}"')
+            (build / "code.cgi").write_text(version)
             for file in build.iterdir():
                 os.utime(file, (0, 1_700_000_000 - age_s))
 
@@ -101,6 +106,43 @@ def test_chromium_follows_a_rollback_and_validates_an_unchanged_version(site: Si
                 page.goto(site.url)
                 assert (page.title(), page.evaluate("version")) == (build, build)
                 assert site.statuses["/"] == site.statuses["/a.js"] == status
+
+
+ASK_EVERY_KIND_OF_CODE = """async () => {
+    const registration = await navigator.serviceWorker.register("sw.js")
+    await registration.update()
+    const worker = registration.installing ?? registration.waiting ?? registration.active
+    const answer = new Promise(resolve => navigator.serviceWorker.onmessage = e => resolve(e.data))
+    worker.postMessage("")
+    const module = await import("./data.json", {with: {type: "json"}})
+    return [await answer, module.default, await (await fetch("code.cgi")).text()]
+}"""
+
+
+def test_chromium_follows_a_rollback_with_every_kind_of_code(site: Site) -> None:
+    with launched() as browser:
+        page = browser.new_page()
+        for build, version in ("new", "2"), ("old", "1"):
+            site.serve(build, version)
+            for status in 200, 304:
+                page.goto("about:blank")
+                page.goto(site.url)
+                assert page.evaluate(ASK_EVERY_KIND_OF_CODE) == [build] * 3
+                assert site.statuses["/data.json"] == site.statuses["/code.cgi"] == status
+
+
+def test_api_response_keeps_its_validators(site: Site) -> None:
+    site.serve("old", "1")
+    headers = {"User-Agent": "Mozilla/5.0", "Sec-Fetch-Dest": "empty"}
+    first = httpx2.get(f"{site.url}data.json", headers=headers, trust_env=False)
+
+    headers["If-Modified-Since"] = first.headers["last-modified"]
+    if "etag" in first.headers:
+        headers["If-None-Match"] = ETAG
+    second = httpx2.get(f"{site.url}data.json", headers=headers, trust_env=False)
+
+    assert second.status_code == 304
+    assert first.headers.get("etag", ETAG) == second.headers.get("etag", ETAG) == ETAG
 
 
 def test_only_a_browsers_unmarked_copy_is_distrusted(site: Site) -> None:

@@ -60,7 +60,8 @@ _LOAD_ID_BYTES: Final = 8
 _LOAD_ID_CHARS: Final = 2 * _LOAD_ID_BYTES
 
 # The use that a browser makes of a response. A dependent page, such as a frame or the result of a
-# form, belongs to the page that has requested it. Code is a script, a style or a font.
+# form, belongs to the page that has requested it. Code is any kind of script or module,
+# WebAssembly, a style or a font.
 Purpose = Literal["page", "dependent page", "code", "image", "other"]
 
 _PURPOSES: Final[dict[bytes, Purpose]] = {
@@ -70,11 +71,17 @@ _PURPOSES: Final[dict[bytes, Purpose]] = {
     b"script": "code",
     b"worker": "code",
     b"sharedworker": "code",
+    b"serviceworker": "code",
+    b"audioworklet": "code",
+    b"paintworklet": "code",
+    b"json": "code",  # This and "text" are modules that a script imports.
+    b"text": "code",
     b"style": "code",
+    b"xslt": "code",
     b"font": "code",
     b"image": "image",
 }
-_CODE_SUFFIXES: Final = b".js", b".mjs", b".css", b".woff2", b".woff", b".ttf", b".otf"
+_CODE_SUFFIXES: Final = b".js", b".mjs", b".wasm", b".css", b".woff2", b".woff", b".ttf", b".otf"
 _IMAGE_SUFFIXES: Final = b".avif", b".gif", b".ico", b".jpeg", b".jpg", b".png", b".svg", b".webp"
 
 # Marks an attempt that a rollout counts neither as a call nor as a part of any page load.
@@ -102,10 +109,11 @@ _UNKNOWN_ACTION: Final = b"x-nextjs-action-not-found"
 
 # Headers that some shared caches obey instead of `Cache-Control`.
 _CACHE_HEADERS: Final = b"surrogate-control", b"edge-control", b"expires"
-_FILE_TYPES: Final = (
+_CODE_TYPES: Final = (
     "text/javascript", "application/javascript", "application/x-javascript", "application/wasm",
-    "text/css", "font/", "application/font-", "application/x-font-", "image/",
+    "text/css", "font/", "application/font-", "application/x-font-",
 )  # fmt: skip
+_FILE_TYPES: Final = *_CODE_TYPES, "image/"
 
 # The types of a file that its server does not recognize. A 304 has no type either.
 _VAGUE_TYPES: Final = "", "application/octet-stream", "binary/octet-stream"
@@ -211,10 +219,10 @@ def _guess_purpose(request: Request) -> Purpose:
     Browsers send ``Sec-Fetch-Dest`` only over HTTPS and to localhost. In Chromium, it is ``empty``
     for a prefetch, and for every request that a service worker passes on.
     """
-    fields = request.by_name
-    if not fields.get(b"user-agent", b"").startswith(b"Mozilla/"):
+    if not _is_from_browser(request):
         return "other"
 
+    fields = request.by_name
     accepted = fields.get(b"accept", b"")
     # A script that fetches HTML accepts it too, but only a navigation offers an upgrade to HTTPS.
     is_like_page = accepted.startswith(b"text/html") and b"upgrade-insecure-requests" in fields
@@ -228,6 +236,10 @@ def _guess_purpose(request: Request) -> Purpose:
         return "code"
     # A prefetch whose path names no known type of file is probably for a page.
     return "page" if is_like_page else "other"
+
+
+def _is_from_browser(request: Request) -> bool:
+    return request.by_name.get(b"user-agent", b"").startswith(b"Mozilla/")
 
 
 def _has_file_suffix(request: Request) -> bool:
@@ -437,12 +449,13 @@ class PageRequest:
 
 
 def validators_of(request: Request, service: str) -> Validators | None:
-    """Return the validators of a browser's request for a page or for code, or else None."""
+    """Return the validators of a browser's request that may be for a page or for code."""
     purpose = _purpose_of(request)
-    # An outdated image breaks no page, and the callers of an API send its ETags in ``If-Match``.
-    if purpose in ("image", "other") or request.method != b"GET":
+    if purpose == "image" or request.method != b"GET":  # An outdated image breaks no page.
         return None
-    return Validators(request, service, is_code=purpose == "code")
+    if purpose == "other" and not _is_from_browser(request):
+        return None
+    return Validators(request, service, purpose)
 
 
 class Validators:
@@ -456,19 +469,23 @@ class Validators:
         W/"waypost-SERVICE_TAG.VERSION_TAG.@HASH"    if it has sent only Last-Modified
     """
 
-    def __init__(self, request: Request, service: str, *, is_code: bool) -> None:
+    def __init__(self, request: Request, service: str, purpose: Purpose) -> None:
         self._request = request
-        self._is_code = is_code
+        self._purpose: Purpose = purpose
         self._prefix = _cookie_names(service)[0] + b"."
         self._etags = request.by_name.get(b"if-none-match", b"")
         self._date = request.by_name.get(b"if-modified-since", b"")
+
+        # A script can fetch code from any path, and only the response then shows that it is code.
+        # Other responses stay as they are, because an API's callers send its ETags in ``If-Match``.
+        self._may_be_api_call = purpose == "other" and self._prefix not in self._etags
 
     def _mark_of(self, version: str) -> bytes:
         return self._prefix + _tag(version) + b"."
 
     def prepare_request(self, version: str) -> None:
         """Give the request only the conditions that a version has issued, in their first form."""
-        if not (self._etags or self._date):
+        if self._may_be_api_call or not (self._etags or self._date):
             return
 
         if version:
@@ -489,8 +506,9 @@ class Validators:
 
     def mark(self, response: Response, version: str) -> None:
         """Write the version into the ETag. A download keeps its own, with which it can resume."""
-        is_page_or_code = response.status == 200 and (self._is_code or _is_html(response))
-        if not version or not (is_page_or_code or response.status == 304):
+        is_page_or_code = response.status == 200 and self._is_page_or_code(response)
+        is_confirmation = response.status == 304 and not self._may_be_api_call
+        if not version or not (is_page_or_code or is_confirmation):
             return
 
         mark = self._mark_of(version)
@@ -501,6 +519,11 @@ class Validators:
             response.set(b"ETag", etag[:start] + mark + etag[start:])
         elif date and is_page_or_code:
             response.set(b"ETag", b'W/"%s%s%08x"' % (mark, _DATE_MARK, crc32(date)))
+
+    def _is_page_or_code(self, response: Response) -> bool:
+        if self._purpose == "other":
+            return response.content_type.lower().startswith(_CODE_TYPES)
+        return self._purpose == "code" or _is_html(response)
 
 
 def _is_unknown_action(response: Response) -> bool:
