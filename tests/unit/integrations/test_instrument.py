@@ -1,12 +1,16 @@
 """Tests for the arguments of ``instrument``, and for patches that fail."""
 
+import asyncio
 import subprocess
 import sys
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 import waypost
+from tests.support.processes import run_process
+from tests.support.replicas import replicas
 
 pytestmark = pytest.mark.slow
 
@@ -53,3 +57,32 @@ def test_warning_for_an_old_library_has_the_upgrade_command() -> None:
     )
 
     assert 'pip install "aiohttp>=3.14.4"' in warning
+
+
+POOL_PROGRAM = """
+import multiprocessing, sys, urllib.request, waypost
+from concurrent.futures import ProcessPoolExecutor
+
+def fetch(levels):
+    if not levels:
+        return urllib.request.urlopen("http://orders.waypost/").status
+    with ProcessPoolExecutor(1) as pool:
+        return pool.submit(fetch, levels - 1).result()
+
+if __name__ == "__main__":
+    multiprocessing.set_start_method(sys.argv[1])
+    waypost.instrument(registry=sys.argv[2])
+    print(fetch(levels=2))
+"""
+
+
+@pytest.mark.parametrize("method", ["forkserver", "spawn"])
+async def test_call_without_a_name_reaches_nested_process_pools(
+    method: str, tmp_path: Path
+) -> None:
+    (program := tmp_path / "program.py").write_text(POOL_PROGRAM)
+    async with replicas(count=1) as orders:
+        registry = f"static:orders=127.0.0.1:{orders.ports[0]}"
+        result = await asyncio.to_thread(run_process, [sys.executable, program, method, registry])
+
+    assert result.out == "200\n", result

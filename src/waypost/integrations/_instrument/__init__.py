@@ -49,10 +49,15 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
 
     set_options = {key: value for key, value in options.items() if value is not None}
     install_patches(name, set_options)
+    install_on_import("multiprocessing.process", "_instrument.spawned_workers")
 
     if name is not None:
         stop_signal.prepare()  # The server may run on another thread.
-        install_on_import("multiprocessing.process", "_instrument.spawned_workers", _name)
+
+
+def arguments_so_far() -> tuple[str | None, dict[str, Any]]:
+    """Return the arguments of ``install_patches`` that repeat all of its calls."""
+    return _name, dict(_options)
 
 
 def _reject_server_options(keys: KeysView[str]) -> None:

@@ -1,25 +1,36 @@
-"""Repeats ``instrument`` in spawned workers, which skip ``if __name__ == "__main__"``."""
+"""Repeats ``instrument`` in spawned workers, which skip ``if __name__ == "__main__"``.
+
+That covers the start methods "spawn" and "forkserver" of ``multiprocessing``.
+"""
 
 import pickle
-from functools import partial
 from typing import Any
 
-from waypost.integrations._instrument import install_patches
-from waypost.integrations._patches import automatic
+from waypost.integrations._instrument import arguments_so_far, install_patches
+from waypost.integrations._patches import warn
 
 
-def install(module: Any, name: str) -> None:
-    call = _CallOnLoad(partial(install_patches, name, dict(automatic[name])))
-    pickle.dumps(call)  # An option that cannot be pickled must not fail the start of a process.
+def install(module: Any) -> None:
     # Each new process receives a copy of this dictionary.
-    module.current_process()._config["waypost"] = call
+    module.current_process()._config["waypost"] = _Instrumentation()
 
 
-class _CallOnLoad:
-    """An object that calls a function when it is unpickled."""
-
-    def __init__(self, function: partial[None]) -> None:
-        self._function = function
+class _Instrumentation:
+    """An object that instruments the process in which it is unpickled."""
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return self._function, ()
+        name, options = arguments_so_far()
+        try:
+            pickle.dumps(options)
+        except Exception as error:  # noqa: BLE001  (it must not fail the start of a process)
+            warn(
+                f"A new process registers no server, because an option cannot be pickled "
+                f"({error}). Call waypost.instrument() in that process."
+            )
+            return _instrument_worker, (None, {"registry": options["registry"]})
+        return _instrument_worker, (name, options)
+
+
+def _instrument_worker(name: str | None, options: dict[str, Any]) -> _Instrumentation:
+    install_patches(name, options)
+    return _Instrumentation()  # The worker passes this on to its own workers.
