@@ -44,6 +44,28 @@ def test_client_imports_no_server_module(name: str) -> None:
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n[]\n"
 
 
+def test_reading_every_attribute_of_the_loaded_modules_imports_no_server() -> None:
+    """freezegun 1.5.5 does that each time it freezes the clock."""
+    program = """if True:
+        import sys, waypost.testing.plugin
+        waypost.instrument()
+        import httpx2
+
+        walked = set()
+        while names := {name for name in sys.modules if name.startswith("waypost")} - walked:
+            walked |= names
+            for module in [sys.modules[name] for name in names]:
+                for attribute in dir(module):
+                    try:
+                        getattr(module, attribute)
+                    except ImportError:  # The module is for another system.
+                        pass
+        print([name for name in walked if name.startswith("waypost._server")])
+    """
+
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"
+
+
 def test_public_api_matches_the_pinned_list() -> None:
     """After an intended change, run ``python -m tests.public_api > tests/public_api.txt``."""
     pinned = Path(public_api.__file__).with_suffix(".txt").read_text()

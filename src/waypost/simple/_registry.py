@@ -4,7 +4,7 @@ import atexit
 import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 from waypost._base.os.concealed import conceal
 from waypost._base.protocol.calls.call_settings import PolicyName
@@ -19,8 +19,19 @@ from waypost._client.settings.options import TIMEOUT_S
 from waypost.errors import Invalid, NoInstance, UnknownInstance, UnknownService
 from waypost.model import Instance
 from waypost.simple._urls import PATH, SCHEME, split_url, url_of
-lazy from waypost._server.app import ServerThread
-lazy from waypost._server.config import ServerConfig
+
+if TYPE_CHECKING:
+    from waypost._server.app import ServerThread
+
+
+def _start_server() -> ServerThread:
+    require_server()
+
+    # A lazy import would be resolved by tools that read every module's attributes, like freezegun.
+    from waypost._server.app import ServerThread
+    from waypost._server.config import ServerConfig
+
+    return ServerThread(ServerConfig(native_port=0, http_port=None)).start()
 
 
 class ServiceRegistry:
@@ -65,8 +76,7 @@ class ServiceRegistry:
                     "embedded=True, but not both.",
                     field="address",
                 )
-            require_server()
-            self._embedded = ServerThread(ServerConfig(native_port=0, http_port=None)).start()
+            self._embedded = _start_server()
             self.address = self._embedded.server.native_address
 
         try:
