@@ -106,6 +106,8 @@ def _pattern(text: str) -> str:
         re.compile(text)
     except re.error as error:
         raise click.BadParameter(f"{error}. Put a backslash before a special character.") from None
+    except RecursionError, OverflowError:
+        raise click.BadParameter("The pattern is too complex. Simplify it.") from None
     return text
 
 

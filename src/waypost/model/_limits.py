@@ -232,6 +232,10 @@ BODY_BYTES_MAX: Final = 1 << 20
 # instance of the largest batch.
 JSON_VALUES_MAX: Final = 50_000
 
+# The maximum nesting of a JSON body. Real requests need fewer than ten levels, and code that walks
+# over a decoded value must stay far below Python's recursion limit.
+JSON_DEPTH_MAX: Final = 100
+
 # The maximum number of headers in a request. Apache, Envoy and HAProxy allow about 100.
 HEADER_FIELDS_MAX: Final = 128
 

@@ -5,8 +5,10 @@ limit of its own gets the default limit for its type, so a new command or field 
 Other rules, such as the syntax of a name, are checked by the code that knows the field.
 """
 
+from array import array
 from collections.abc import Mapping, Sized
 from contextlib import suppress
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -15,7 +17,13 @@ from waypost._base.decoding import UNDECODABLE
 from waypost._base.protocol.access.credentials import JWT_CHARS_MAX
 from waypost.errors import Invalid
 from waypost.model import Instance, Query, _limits, validate_instance, validate_query
-from waypost.model._limits import ITEMS_MAX, JSON_VALUES_MAX, NUMBER_MAX, STRING_CHARS_MAX
+from waypost.model._limits import (
+    ITEMS_MAX,
+    JSON_DEPTH_MAX,
+    JSON_VALUES_MAX,
+    NUMBER_MAX,
+    STRING_CHARS_MAX,
+)
 
 # The maximum length of each field that does not use the default, by field name.
 _LENGTHS: Final = {
@@ -52,6 +60,10 @@ _RANGES: Final = {
     "time_ms": (-NUMBER_MAX, NUMBER_MAX),
 }
 
+# Turns the brackets of a JSON text into signed bytes: 1 if they open, and -1 if they close.
+_STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+_NOT_BRACKETS: Final = bytes(range(256)).translate(None, b"[{]}")
+
 
 def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
     """Raise ``Invalid`` if a string, list, map or number anywhere in a struct is too large.
@@ -69,19 +81,13 @@ def validate_fields(value: msgspec.Struct, prefix: str = "") -> None:
 
 
 def validate_json_size(body: bytes) -> None:
-    """Raise ``Invalid`` if a JSON body has so many values that decoding it would take too long."""
-    if _has_too_many_values(body):
-        field = _largest_field(body)
-        raise Invalid(
-            f"The request has more than {JSON_VALUES_MAX} JSON values. Shorten {field!r}.",
-            field=field,
-        )
+    """Raise ``Invalid`` if a JSON body has too many values, or is nested too deeply.
 
-
-def _has_too_many_values(body: bytes) -> bool:
-    """Estimate the number of values in a JSON text from its punctuation, without decoding it."""
-    if len(body) <= JSON_VALUES_MAX:  # Every value takes at least one byte.
-        return False
+    Both are estimated from the punctuation, because decoding too many values would take too long.
+    """
+    # Every value takes at least one byte, and every level an opening bracket.
+    if len(body) <= JSON_VALUES_MAX and body.count(b"[") + body.count(b"{") <= JSON_DEPTH_MAX:
+        return
 
     # Remove escaped backslashes and quotes, so that each remaining quote starts or ends a string.
     without_escapes = body.replace(b"\\\\", b"").replace(b'\\"', b"")
@@ -89,14 +95,25 @@ def _has_too_many_values(body: bytes) -> bool:
     # A value has at most four quotes, as in "key": "text".
     quotes_max = 4 * JSON_VALUES_MAX
     parts = without_escapes.split(b'"', quotes_max + 1)
-    if len(parts) > quotes_max:
-        return True
 
     # The parts alternate between the outside and the inside of strings. Each value follows a comma
     # or an opening bracket on the outside.
     outside_strings = b"".join(parts[::2])
     values = sum(outside_strings.count(mark) for mark in (b",", b"[", b"{"))
-    return values > JSON_VALUES_MAX
+    if len(parts) > quotes_max or values > JSON_VALUES_MAX:
+        field = _largest_field(body)
+        raise Invalid(
+            f"The request has more than {JSON_VALUES_MAX} JSON values. Shorten {field!r}.",
+            field=field,
+        )
+
+    # Valid JSON has at most two brackets for each value.
+    steps = outside_strings.translate(_STEPS, _NOT_BRACKETS)[: 2 * JSON_VALUES_MAX]
+    if max(accumulate(array("b", steps), initial=0)) > JSON_DEPTH_MAX:
+        raise Invalid(
+            f"The JSON in the request is nested too deeply. Use at most {JSON_DEPTH_MAX} levels.",
+            field="body",
+        )
 
 
 def _largest_field(body: bytes) -> str:

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.field_limits import validate_json_size
 from waypost._compat.eureka.bodies import Action, InstanceInfo, Status, fields_of, read_info
 from waypost._compat.eureka.xml import element, parse
 from waypost._server.api.http_server.errors import BodyTooLarge
@@ -153,6 +154,7 @@ def _parse_instance(request: Request, body: bytes) -> InstanceInfo:
             raise Invalid(f"The root element must be <instance>, not <{root[:80]}>.", field="body")
         return read_info(fields)
 
+    validate_json_size(body)
     try:
         return read_info(msgspec.json.decode(body, type=_Posted).instance)
     except UNDECODABLE as error:

@@ -7,6 +7,7 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from waypost._base.decoding import UNDECODABLE
+from waypost._base.protocol.field_limits import validate_json_size
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
@@ -208,6 +209,7 @@ def _as_texts(pairs: dict[str, object] | None) -> dict[str, str | None]:
 
 
 def _decode[T](field: str, text: str, kind: type[T]) -> T:
+    validate_json_size(text.encode())
     try:
         return msgspec.json.decode(text, type=kind, strict=False)
     except UNDECODABLE as error:

@@ -103,3 +103,15 @@ async def test_deeply_nested_body_gets_400() -> None:
         for body in (b"[" * 100_000, b'{"Check":' * 100_000, b'{"Meta":{"a":1}}'):
             status, content = await client.request("PUT", "/v1/agent/service/register", body=body)
             assert status == 400, content
+
+
+@pytest.mark.parametrize(("depth", "expected"), [(98, 200), (99, 400), (1_500, 400)])
+async def test_nesting_of_a_registration_is_limited(depth: int, expected: int) -> None:
+    nested = b"[" * depth + b"]" * depth
+    fields = b'"Name": "a", "Address": "127.0.0.1", "Port": 1, "Meta": {"a": "%s"}' % (b"[" * 200)
+    body = b'{%s, "Proxy": {"Config": %s}}' % (fields, nested)
+    async with api() as client:
+        status, content = await client.request("PUT", "/v1/agent/service/register", body=body)
+
+    assert status == expected, content
+    assert (b"nested too deeply" in content) == (expected == 400)

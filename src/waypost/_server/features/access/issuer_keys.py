@@ -99,7 +99,7 @@ def _parsed(content: str | bytes) -> Any:
     """Return a JSON document, or None if it is invalid. The error would quote the content."""
     try:
         return json.loads(content)
-    except ValueError:
+    except ValueError, RecursionError:
         return None
 
 
