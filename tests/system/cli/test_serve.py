@@ -483,6 +483,17 @@ def test_file_sets_the_log_level(cli: Cli, tmp_path: Path, quiet: str) -> None:
         assert ("INFO" in node.stop().err.upper()) == (quiet == "false")
 
 
+@pytest.mark.parametrize("name", ["", "a" * 65])
+def test_secured_node_refuses_a_malformed_name(cli: Cli, tmp_path: Path, name: str) -> None:
+    (file := tmp_path / "waypost.toml").write_text(f'name = "{name}"')
+    data_dir = tmp_path / "data"
+
+    result = cli.run("serve", "--config", str(file), "--secured", "--data-dir", str(data_dir))
+
+    assert "is not a valid node name" in result.err
+    assert not (data_dir / "keys").exists()
+
+
 def test_log_lines_start_with_utc_time_and_level(cli: Cli) -> None:
     with cli.serve("-v") as node:
         node.process.pause()

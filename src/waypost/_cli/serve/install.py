@@ -30,7 +30,7 @@ from waypost._base.net.ip import is_loopback
 from waypost._base.net.operator_socket import USUAL_DATA_DIR, operator_connection_string
 from waypost._base.protocol.access.connection_string import connection_text
 from waypost._base.protocol.access.identities import sha256_of
-from waypost._base.protocol.member_names import is_member_name
+from waypost._base.protocol.member_names import is_member_name, validate_member_name
 from waypost._base.protocol.native.admin_wire import AccessRequest, ClusterRequest, ClusterState
 from waypost._base.user_files import read_user_file
 from waypost._cli import exits
@@ -170,6 +170,7 @@ def _validated(command: click.Command, settings: dict[str, Any], join: str) -> d
             arguments.append(f"--join={join}")
         options = command.make_context("waypost serve", arguments).params
 
+    validate_member_name(options["name"])
     _, invite = read_join(join)
     must_be_secured(options, options["host"], is_invited=invite is not None)
 

@@ -26,7 +26,7 @@ from waypost._server.cluster.data_directory import (
     check_data_files,
     member_identity,
 )
-from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.node_config import NodeConfig, validate_config
 from waypost._server.pki.cluster_secret import (
     ClusterSecret,
     generate_cluster_secret,
@@ -44,8 +44,10 @@ async def open_keys(config: NodeConfig) -> NodeKeys:
 
     Raises:
         CorruptData: A file in the data directory is missing, damaged or inaccessible.
-        Invalid: The node's options conflict with the contents of its data directory.
+        Invalid: The node's options are malformed, or conflict with its data directory.
     """
+    validate_config(config)  # A certificate needs a valid name, and a refused node stores no key.
+
     data_dir = config.data_dir
     if data_dir:
         check_data_files(data_dir)
