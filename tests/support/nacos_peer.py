@@ -13,8 +13,13 @@ from waypost._base.net.protobuf import FieldValues, message
 UNARY, STREAM = "/Request/request", "/BiRequestStream/requestBiStream"
 
 
-def payload(kind: str, body: dict[str, Any], token: str = "") -> bytes:
-    header = message(7, message(1, b"accessToken") + message(2, token.encode())) if token else b""
+def payload(kind: str, body: dict[str, Any], token: str = "", **headers: str) -> bytes:
+    if token:
+        headers["accessToken"] = token
+    header = b"".join(
+        message(7, message(1, name.encode()) + message(2, value.encode()))
+        for name, value in headers.items()
+    )
     metadata = message(3, kind.encode()) + header + message(8, b"127.0.0.1")
     return message(2, metadata) + message(3, message(2, msgspec.json.encode(body)))
 

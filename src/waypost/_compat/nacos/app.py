@@ -23,13 +23,13 @@ from waypost._compat.nacos.host_list import HostList
 from waypost._compat.nacos.instances import host_of, id_of, meta_of, timeouts_ms
 from waypost._compat.nacos.logins import (
     LOGIN_S,
-    UNKNOWN_TOKEN_HASH,
     is_login_token,
     login_token,
     token_hash_of,
+    verify_password,
 )
 from waypost._compat.nacos.parameters import NacosParameters, read_parameters
-from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, message_of
+from waypost._compat.nacos.payloads import Envelope, NoConfig, NotServed, Password, message_of
 from waypost._compat.nacos.registrations import Registrations
 from waypost._server.api.http_server.app import ChunkedResponse, HttpApi, Response, response_of
 from waypost._server.api.http_server.errors import STATUSES, WrongMethod, code_of, headers_of
@@ -200,14 +200,12 @@ class NacosApi(HttpApi[_Route]):
         """Return a list with the hash of the request's access token, or an empty list.
 
         A login request sends the access token as its password. Other requests send the short-lived
-        login token that the login has returned. If the Authorization header holds a login token,
-        this method also clears that header in ``request.headers``.
+        login token that the login has returned, or else the password too. If the Authorization
+        header holds a login token, this method also clears that header in ``request.headers``.
         """
         params = await read_parameters(request, is_authenticated=False)
         if self.path_of(request) in _LOGINS:
-            token_hash = sha256_of(params.password)
-            is_own_token = self._node.catalog.identities.owner_of(token_hash) == params.username
-            return [token_hash if is_own_token else UNKNOWN_TOKEN_HASH]
+            return [self._verify_password(params.username, params.password)]
 
         token = params.access_token or request.headers.get("accesstoken")
         bearer = sent_token(request.headers)
@@ -217,10 +215,19 @@ class NacosApi(HttpApi[_Route]):
             # the login token as an access token and reject it.
             request.headers = request.headers | {"authorization": ""}
 
-        if not token:
-            return []
-        token_hash, _ = token_hash_of(self._node, token)
-        return [token_hash]
+        if token:
+            token_hash, _ = token_hash_of(self._node, token)
+            return [token_hash]
+
+        # Like Nacos, accept both as parameters or as headers, and prefer any token to them.
+        username = params.username or request.headers.get("username", "")
+        password = params.password or request.headers.get("password", "")
+        if password and not bearer:
+            return [self._verify_password(username, password)]
+        return []
+
+    def _verify_password(self, username: str, password: str) -> bytes:
+        return verify_password(self._node, Password(username, sha256_of(password)))
 
     async def call(
         self,

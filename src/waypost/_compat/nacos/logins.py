@@ -1,11 +1,12 @@
 """Issue and verify the login tokens of Nacos clients, and apply the limits of their identities.
 
-A client exchanges its access token for a login token. HTTP clients put the login token in the URL,
-so it expires after a few minutes and no other API accepts it. It contains an identity name and an
-expiry time, and is signed with the cluster secret and the hash of the access token. Any node can
-therefore verify it without storing state, and revoking the access token also invalidates it.
+A client's password is its access token. It sends the password in each request, or exchanges it for
+a login token. HTTP clients put the login token in the URL, so it expires after a few minutes and no
+other API accepts it. It contains an identity name and an expiry time, and is signed with the
+cluster secret and the hash of the access token. Any node can therefore verify it without storing
+state, and revoking the access token also invalidates it.
 
-Each gRPC request carries its own login token, so several identities can use one connection. The
+Each gRPC request carries its own credentials, so several identities can use one connection. The
 connection counts once toward the connection limit of each of them.
 
 Buffered bytes are harder to attribute, because they are read before their token is known. They
@@ -20,6 +21,7 @@ from typing import Final
 from urllib.parse import quote, unquote
 
 from waypost._compat.nacos.connected_clients import NACOS, Client, ConnectedClients
+from waypost._compat.nacos.payloads import Password
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import Principal
 from waypost._server.registry.node import Node
@@ -56,6 +58,12 @@ def login_token(node: Node, identity: str, token_hash: bytes) -> str:
 
 def is_login_token(token: str) -> bool:
     return _LOGIN_TOKEN.fullmatch(token) is not None
+
+
+def verify_password(node: Node, password: Password) -> bytes:
+    """Return the hash of a password that is its user's token, or else ``UNKNOWN_TOKEN_HASH``."""
+    is_own_token = node.catalog.identities.owner_of(password.sha256) == password.username
+    return password.sha256 if is_own_token else UNKNOWN_TOKEN_HASH
 
 
 def token_hash_of(node: Node, token: str) -> tuple[bytes, int]:
@@ -134,11 +142,11 @@ class ConnectionLogins:
         self._is_shared = False
 
         # The latest verified login: (token, expiry in Unix milliseconds, principal).
-        self._cached_login: tuple[str, int, Principal | None] = _NO_LOGIN
+        self._cached_login: tuple[str | Password, int, Principal | None] = _NO_LOGIN
         # The principals that have used this connection, by token hash.
         self.principals: dict[bytes | None, Principal | None] = {}
 
-    def principal_of(self, token: str, connection: Client) -> Principal | None:
+    def principal_of(self, token: str | Password, connection: Client) -> Principal | None:
         """Authenticate a request's token, and count the connection toward its principal.
 
         Close the connection and raise ``Overloaded`` if it uses more than ``TOKENS_MAX`` tokens.
@@ -152,7 +160,12 @@ class ConnectionLogins:
         if token == cached_token and node.wall_ms() < expiry_ms:
             return principal
 
-        token_hash, expiry_ms = token_hash_of(node, token)
+        if isinstance(token, Password):
+            token_hash = verify_password(node, token)
+            expiry_ms = 0  # A password is cheap to verify, so it is not cached.
+        else:
+            token_hash, expiry_ms = token_hash_of(node, token)
+
         self._cached_login = _NO_LOGIN
         principal = None
         try:

@@ -16,6 +16,7 @@ from waypost._base.decoding import UNDECODABLE
 from waypost._base.net import protobuf
 from waypost._base.net.name_caches import name_cache
 from waypost._base.net.protobuf import FieldValues
+from waypost._base.protocol.access.identities import sha256_of
 from waypost._base.protocol.field_limits import validate_json_size
 from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
@@ -220,11 +221,20 @@ _TYPES: Final[dict[str, type[Message]]] = {
 }
 
 
+class Password(msgspec.Struct, frozen=True, gc=False):
+    """An identity's name, and the hash of the access token that a client sends as its password."""
+
+    username: str
+    sha256: bytes
+
+    __repr__ = repr_without("username", "sha256")  # A user may have swapped the two.
+
+
 class Header(msgspec.Struct, frozen=True, gc=False):
     """The message type and the credentials from a payload's metadata."""
 
     kind: type[Message]
-    token: str  # The login token, or "".
+    token: str | Password  # The login token, or else a password, or "".
 
     __repr__ = repr_without("token")
 
@@ -291,7 +301,11 @@ def _read_metadata(metadata: bytes) -> Header:
 
     pairs = [FieldValues(header, 2) for header in fields.repeated(_HEADERS)]  # A key and a value.
     headers = {pair.octets(_KEY).lower(): pair.octets(_VALUE) for pair in pairs}
-    return Header(_TYPES[name], headers.get(b"accesstoken", b"").decode("latin-1"))
+    token = headers.get(b"accesstoken", b"").decode("latin-1")
+    if not token and (password := headers.get(b"password")):
+        username = headers.get(b"username", b"").decode("latin-1")
+        return Header(_TYPES[name], Password(username, sha256_of(password.decode("latin-1"))))
+    return Header(_TYPES[name], token)
 
 
 def payload_of(type_name: str, body: object) -> bytes:
@@ -315,8 +329,8 @@ def message_of(error: WaypostError) -> str:
         return error.message
     if isinstance(error, Unauthenticated) or NEEDS_TOKEN in error.message:
         return (
-            "The accessToken is missing, invalid or expired. Log in with an identity name as the "
-            "username and its token from 'waypost allow' as the password."
+            "The accessToken or the password is missing, invalid or expired. Log in with an "
+            "identity name as the username and its token from 'waypost allow' as the password."
         )
     return error.message
 

@@ -1,12 +1,14 @@
 """Tests for the Nacos API of a secured registry."""
 
+import logging
 import ssl
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
 from tests.compat.nacos.unit.harness import NacosHarness
-from tests.support.nacos_peer import Peer
+from tests.support.nacos_peer import Peer, payload
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
@@ -268,3 +270,48 @@ async def test_resolve_grant_covers_the_second_spelling(nacos: NacosHarness):
 
     assert await reader.find("vault") == [2]
     assert (await reader.request("ServiceListRequest"))["serviceNames"] == ["Vault", "vault"]
+
+
+@pytest.mark.parametrize("is_secured", [True])
+@pytest.mark.parametrize("place", ["params", "data", "headers", "grpc"])
+async def test_request_may_carry_the_password(
+    nacos: NacosHarness, place: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+):
+    caplog.set_level(logging.DEBUG, "waypost")
+    password = await allow(nacos.server, "shop")
+    await allow(nacos.server, "ann")
+    peer = await nacos.connect()
+    responses: list[object] = []
+
+    async def register(is_allowed: bool, name: str, **credentials: str) -> None:
+        if place == "grpc":
+            body = {"type": "registerInstance", "serviceName": name, "instance": SHOP}
+            response = await peer.call(payload("InstanceRequest", body, **credentials))
+            assert response["errorCode"] == (0 if is_allowed else 403)
+            responses.append(response)
+        else:
+            options = {"params": SHOP | {"serviceName": name}}
+            options[place] = options.get(place, {}) | credentials
+            status = 200 if is_allowed else 403
+            path = "/nacos/v1/ns/instance"
+            reply = await nacos.server.request(path, status, method="POST", **options)
+            responses.append(reply.text)
+
+    await register(True, "shop", username="shop", password=password)
+    await register(False, "shop")
+    await register(False, "ann", username="shop", password=password)
+    await register(False, "shop", username="ann", password=password)
+    await register(False, "shop", password=password)
+    await register(False, "shop", username="shop", password="my-guess")
+    await register(False, "shop", username=password, password="shop")
+    await register(False, "shop", username="shop", password=password, accessToken="forged")
+
+    await administer(nacos.server, "revoke", "shop")
+    peer = await nacos.connect()
+    await register(False, "shop", username="shop", password=password)
+
+    await nacos.server.stop()  # This flushes the audit log and the access log.
+    stored = b"".join(file.read_bytes() for file in tmp_path.rglob("*") if file.is_file())
+    for secret in password, "my-guess":
+        assert secret not in f"{caplog.text} {responses}"
+        assert secret.encode() not in stored
