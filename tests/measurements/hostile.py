@@ -11,6 +11,7 @@ import time
 from pathlib import Path
 
 from tests.compat.across.system.test_hostile_tenant import new_entrance, run_attacks
+from tests.support.access import act_for
 from tests.support.steps import StallMeter
 from tests.system.security.two_tenants import SUBJECTS
 from waypost._base.net.event_loop import new_event_loop
@@ -30,6 +31,7 @@ async def _stalls_s(kind: str) -> dict[str, float]:
 
 def main() -> None:
     logging.getLogger("waypost").setLevel(logging.ERROR)  # The requests cause many warnings.
+    act_for(None)
     for kind in ("node", "agent"):
         with asyncio.Runner(loop_factory=new_event_loop) as runner:
             stalls_s = runner.run(_stalls_s(kind))

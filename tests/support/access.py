@@ -13,7 +13,7 @@ So are the nodes of the interop and system tests, except for the contract tests 
 import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
 from pathlib import Path
 from typing import Any, Final
 from unittest import mock
@@ -58,6 +58,13 @@ def is_secured() -> bool:
 def act_for(principal: Principal | None) -> None:
     """Set the principal of the test's direct calls, for the rest of the test."""
     principals._BLOCK.set(principals._Block(principal))
+
+
+def context_without_checks() -> Context:
+    """Return a context in which a test can hand its direct calls to another thread's loop."""
+    context = copy_context()
+    context.run(act_for, None)
+    return context
 
 
 def without_principal() -> AbstractContextManager[object]:
