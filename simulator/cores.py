@@ -26,7 +26,6 @@ def core_maker(
             may_lead_first=may_lead_first,
             settings=settings,
             random=random,
-            may_rest=lambda: me % 4 != 0,  # Some nodes lack the cluster version, as in an upgrade.
         )
 
     return make

@@ -23,12 +23,24 @@ RELEASES: Final = (
     "0980581111904402f6e5bc8e8e6bd53666eb016c",  # 1.0.0
     "5aa4e6463a50d6276f253d2a6ae3c7ce41e40cb1",  # 1.0.0
     "910f99e7261ee90ee41de5aa44acb08f3baf35ed",  # 1.1.0
+    "02336d4453e65205e5f54e887388411e17ba4b93",  # 1.2.0
 )
 """The commit of each earlier release, oldest first. This build must open what they have stored."""
 PREVIOUS: Final = RELEASES[-1]
 """The only release whose nodes must run beside this build, at its newest cluster version."""
 CLIENTS: Final = RELEASES[1:]
 """The releases whose clients must work with this build: all but the first."""
+V1_1: Final = RELEASES[2]
+"""The last release that runs on Debian's Python, and that has no package ``_base``."""
+
+
+def is_before_1_2(commit: str) -> bool:
+    return RELEASES.index(commit) <= RELEASES.index(V1_1)
+
+
+def protocol_package(commit: str) -> str:
+    """Return the name that ``waypost._base.protocol`` has in a release."""
+    return "waypost._protocol" if is_before_1_2(commit) else "waypost._base.protocol"
 
 
 def short(commit: str) -> str:
@@ -56,7 +68,8 @@ def installed(commit: str) -> Path:
         archive = git(commit, "archive", f"{commit}:src")
         with tarfile.open(fileobj=io.BytesIO(archive)) as files:
             files.extractall(directory)
-        (directory / "waypost/_protocol/commit.txt").write_text(f"{full_commit[:8]}\n")
+        protocol = directory.joinpath(*protocol_package(commit).split("."))
+        (protocol / "commit.txt").write_text(f"{full_commit[:8]}\n")
         compileall.compile_dir(directory, quiet=1)
         _share(directory)
 
@@ -104,7 +117,7 @@ def command(commit: str) -> list[str]:
 
 def cluster_version(commit: str) -> int:
     """Return the highest cluster version that a release supports."""
-    source = "from waypost._protocol.versions import NEWEST; print(NEWEST)"
+    source = f"from {protocol_package(commit)}.versions import NEWEST; print(NEWEST)"
     return int(subprocess.check_output([python(commit), "-P", "-c", source]))
 
 

@@ -17,15 +17,13 @@ import waypost
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.native.commands import DrainHost
 from waypost._base.protocol.overrides import HostDrain, OverrideList
-from waypost._base.protocol.routing.fallbacks import drain_warning, fallback_of
-from waypost._base.protocol.routing.offers import Offers
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, in_namespace, namespace_notes
 from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, hosts_in_namespace, instance_command, undo_of_host
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
-from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService, WaypostError
+from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService
 from waypost.model import InstanceKey
 
 
@@ -335,11 +333,6 @@ async def _drain(
             "drain. If such a node is still running, the instance may get traffic for a short time."
         )
 
-    warning = drained.warning
-    if warning is None:  # The node has not been upgraded yet.
-        with suppress(WaypostError):  # A failed lookup must not leave a host partly drained.
-            offers = Offers(None, (await registry.resolve(name)).records)
-            warning = drain_warning(name, fallback_of(offers, None))
-    if warning:
-        warn(warning)
+    if drained.warning:
+        warn(drained.warning)
     return exits.NOT_AS_WANTED if drained.unseen or drained.unreached else exits.OK

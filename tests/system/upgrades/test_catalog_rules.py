@@ -23,7 +23,7 @@ _SCRIPT_TIMEOUT_S = 240
 """The release's tests take 15 s of CPU time."""
 _LIST_COMMANDS = """
 import json, typing
-from waypost._protocol.native.commands import Command
+from {protocol}.native.commands import Command
 print(json.dumps([kind.__name__ for kind in typing.get_args(Command)]))
 """
 
@@ -58,7 +58,8 @@ def test_rules_of_a_released_cluster_version_never_change(release: str) -> None:
     """If this fails, keep the old behavior while ``catalog.version`` is that of the release."""
     old_python = releases.python(release)
     version = releases.cluster_version(release)
-    commands = run_process([old_python, "-P", "-c", _LIST_COMMANDS]).json
+    list_commands = _LIST_COMMANDS.format(protocol=releases.protocol_package(release))
+    commands = run_process([old_python, "-P", "-c", list_commands]).json
     replay = ["-P", str(SCRIPT), "replay", str(logs_of(release)), str(version)]
 
     with Process([old_python, *replay]) as old, Process([sys.executable, *replay]) as new:

@@ -25,8 +25,6 @@ from waypost._client.admin import write_application
 from waypost._client.consumer.certificate import Certificate
 from waypost._client.machine_tokens import obtain_token
 
-OLD = releases.PREVIOUS
-
 
 class Site:
     """An enforced service ``db``, and an outbound proxy of ``web`` for each machine."""
@@ -91,9 +89,9 @@ def read(connection: http.client.HTTPConnection) -> bytes:
     return connection.getresponse().read()
 
 
-@pytest.mark.parametrize("build", [NEW, OLD], ids=["new", "old"])
+@pytest.mark.parametrize("build", [NEW, releases.V1_1], ids=["new", "old"])
 def test_only_the_left_out_machine_loses_its_calls(tmp_path: Path, build: str) -> None:
-    with Registry(tmp_path).start(a=OLD) as registry, ThreadPoolExecutor(2) as pool:
+    with Registry(tmp_path).start(a=releases.V1_1) as registry, ThreadPoolExecutor(2) as pool:
         registry.start(a=NEW)
         site = Site(registry, build)
         machines = "staying", "left-out", "finishing"

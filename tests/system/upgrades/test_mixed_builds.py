@@ -7,7 +7,7 @@ import pytest
 from tests.support import releases
 from tests.support.waiting import poll_until
 from tests.system.upgrades.registries import NEW, Registry, losses
-from waypost._base.protocol.versions import NEWEST
+from waypost._base.protocol.versions import NEWEST, V2
 
 previous_release = pytest.mark.parametrize("release", [releases.PREVIOUS], ids=releases.short)
 
@@ -120,6 +120,27 @@ def test_released_commands_work_with_a_node_of_the_newest_version(
             # A command such as 'status' also uses its exit code for what it reports.
             assert result.out, (line, result)
             assert "Traceback" not in result.err, (line, result)
+
+
+def test_skipping_a_release_needs_a_stop_of_all_old_nodes(tmp_path: Path) -> None:
+    old = releases.V1_1
+    with Registry(tmp_path, "abc").start(a=old, b=old, c=old) as registry:
+        registry.request("services/lone/instances/i-1", "PUT", LONE_INSTANCE)
+
+        registry.begin("a", NEW)
+        for name in "ab":
+            registry.nodes[name].process.wait_for_stderr("too old for a cluster")
+
+        for name in "bc":
+            assert registry.nodes[name].stop().code == 0
+        registry.start(b=NEW, c=NEW)
+        registry.nodes["a"].wait_ready()
+        registry.wait_for_contact()
+        assert registry.status()["cluster_version"] == V2
+
+        assert registry.succeed(NEW, "cluster upgrade").json == {"cluster_version": NEWEST}
+        found = registry.request("services/lone?consistency=linearizable")
+        assert len(found["instances"]) == 1
 
 
 def test_release_is_refused_once_the_version_is_raised(tmp_path: Path) -> None:

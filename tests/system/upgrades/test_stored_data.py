@@ -91,14 +91,16 @@ def test_keys_in_etcd_keep_everything(tmp_path: Path, etcd_endpoint: str, releas
 
 
 @pytest.mark.parametrize(
-    ("creator", "version"), [(releases.PREVIOUS, V2), (NEW, NEWEST)], ids=["release", "new"]
+    ("creator", "second_build", "version"),
+    [(releases.V1_1, releases.PREVIOUS, V2), (NEW, NEW, NEWEST)],
+    ids=["release", "new"],
 )
 def test_registry_in_etcd_starts_with_the_version_of_its_creator(
-    tmp_path: Path, etcd_endpoint: str, creator: str, version: int
+    tmp_path: Path, etcd_endpoint: str, creator: str, second_build: str, version: int
 ) -> None:
     with Registry(tmp_path, "ab", "--etcd", etcd_endpoint) as registry:
         registry.init_etcd(creator, etcd_endpoint)
 
-        registry.start(a=NEW).start(b=creator)
+        registry.start(a=NEW).start(b=second_build)
 
         assert registry.status("b")["cluster_version"] == version

@@ -416,7 +416,7 @@ class Leader:
             return True
 
         self.next_heartbeat = now + state.settings.heartbeat
-        if self._is_idle and state.may_rest():
+        if self._is_idle:
             self.next_heartbeat += state.settings.rest
 
         for peer in self._peers.values():

@@ -54,7 +54,6 @@ class MemberState:
         "has_space",
         "journal",
         "log",
-        "may_rest",
         "me",
         "now",
         "outbox",
@@ -80,7 +79,6 @@ class MemberState:
         now: Ns,
         settings: Settings,
         random: Callable[[], float],
-        may_rest: Callable[[], bool],
     ) -> None:
         assert me in epoch.members, f"Node {me} is not a member of epoch {epoch.number}."
         self.me = me
@@ -93,9 +91,6 @@ class MemberState:
             settings.election, planned=settings.heartbeat - settings.stagger
         )
         self.random = random
-
-        # Returns True once all members are known to understand `Append.rest`.
-        self.may_rest = may_rest
 
         self.now = now
         self._started = now

@@ -188,11 +188,8 @@ class Roles(ABC):
         may_lead_first: bool,
         settings: Settings,
         random: Callable[[], float],
-        may_rest: Callable[[], bool] = lambda: False,
     ) -> None:
-        state = MemberState(
-            me, epoch, boot, now=now, settings=settings, random=random, may_rest=may_rest
-        )
+        state = MemberState(me, epoch, boot, now=now, settings=settings, random=random)
         self._state = state
         self._leader: Leader | None = None
         self._campaign: Campaign | None = None

@@ -4,7 +4,6 @@ from collections.abc import Callable
 from typing import Final
 
 from waypost._base.os.rng import random
-from waypost._base.protocol.versions import V3
 from waypost._consensus.core.contract import Boot, Core
 from waypost._consensus.core.epoch import Epoch, Peer
 from waypost._consensus.core.paxos import PaxosCore
@@ -62,7 +61,6 @@ def create_engine(
             boot,
             now=member_time.now,
             may_lead_first=may_lead_first,
-            may_rest=lambda: node.catalog.version >= V3,
             settings=config.settings,
             random=random,
         )

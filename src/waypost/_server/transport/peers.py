@@ -16,6 +16,7 @@ import msgspec
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.frames import encode_frame
+from waypost._base.protocol.versions import V3
 from waypost._server.pki.node_keys import (
     NodeKeys,
     PeerCredentials,
@@ -30,6 +31,9 @@ from waypost._server.transport.peer_link import PeerLink
 from waypost.errors import Invalid, WaypostError, with_cause
 
 log = logging.getLogger("waypost.cluster")
+
+# The highest cluster version of the previous release. No earlier release can run beside this build.
+_PREVIOUS_RELEASE_VERSION: Final = V3
 
 WANTS: Final = "wants"  # The `field` of the error for a connection meant for another node.
 
@@ -287,7 +291,7 @@ class Peers:
         self._welcome(hello, credentials, transport)
 
     def _check_hello(self, hello: PeerHello) -> None:
-        """Reject a peer of another cluster, a misdirected connection, or a duplicate node id."""
+        """Reject a foreign or outdated peer, a misdirected connection, or a duplicate node id."""
         me = self.me
         who = f"Peer {hello.name!r} at {hello.address or 'an unknown address'}"
         if hello.cluster != me.cluster or hello.lineage != me.lineage:
@@ -296,6 +300,14 @@ class Peers:
                 f"is cluster {me.cluster} (lineage {me.lineage:x}). Check the "
                 "addresses, or empty the peer's data directory so that it can join.",
                 field="cluster",
+            )
+
+        if hello.build.max_cluster_version < _PREVIOUS_RELEASE_VERSION:
+            raise Invalid(
+                f"{who} runs Waypost {hello.build.version}, which is too old for a cluster with "
+                f"Waypost {me.build.version}. Upgrade one release at a time, or stop all old nodes "
+                "before you start the new ones.",
+                field="version",
             )
 
         if hello.wants not in (0, me.nid):  # 0 means that the peer names no node.

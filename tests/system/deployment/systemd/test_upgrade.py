@@ -1,8 +1,9 @@
-"""The changelog's upgrade of an application that the previous release runs on Debian's Python."""
+"""The changelog's upgrade of an application that an earlier release has deployed."""
 
 import json
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -59,16 +60,21 @@ schedule = "03:00"
 def install_release(machine: Machine, commit: str) -> None:
     """Move this build to its new folder, and install a release as its own guide did."""
     old = machine.disk / _OLD.lstrip("/")
-    old.rename(machine.disk / _NEW.lstrip("/"))
-    subprocess.run([_SYSTEM_PYTHON, "-m", "venv", "--without-pip", old], check=True)
+    new = old.rename(machine.disk / _NEW.lstrip("/"))
+
+    if releases.is_before_1_2(commit):
+        interpreter = _SYSTEM_PYTHON
+        subprocess.run([interpreter, "-m", "venv", "--without-pip", old], check=True)
+        parts = [releases.libraries_for(commit, interpreter), releases.installed(commit)]
+    else:  # It shares this build's Python and libraries. Its own package precedes the checkout.
+        interpreter = sys.executable
+        shutil.copytree(new, old, symlinks=True)
+        parts = [releases.installed(commit)]
 
     (packages,) = old.glob("lib/*/site-packages")
-    for part in (
-        releases.libraries_for(commit, _SYSTEM_PYTHON),
-        releases.installed(commit),
-    ):
+    for part in parts:
         subprocess.run(["cp", "--archive", f"{part}/.", packages], check=True)
-    subprocess.run([_SYSTEM_PYTHON, "-m", "compileall", "-q", packages / "waypost"], check=True)
+    subprocess.run([interpreter, "-m", "compileall", "-q", packages / "waypost"], check=True)
 
 
 def use_build(machine: Machine, folder: str, options: str = "") -> None:
@@ -112,18 +118,21 @@ def await_calls(machine: Machine) -> list[str]:
     return [line[:3] for line in file.read_text().split("\n")[:-1]]
 
 
-def test_upgrade_fails_no_call_and_repeats_no_job(tmp_path: Path) -> None:
+@pytest.mark.parametrize("commit", [releases.V1_1, releases.PREVIOUS], ids=releases.short)
+def test_upgrade_fails_no_call_and_repeats_no_job(commit: str, tmp_path: Path) -> None:
     with booted(tmp_path, ["m1"]) as (m1,):
         m1.write(PROGRAM, Path(__file__).with_name("program.py").read_text())
         for name in "r1", "r2":
             m1.write(f"/srv/shop/{name}/services.toml", _FILE)
 
-        install_release(m1, releases.PREVIOUS)
+        install_release(m1, commit)
         use_build(m1, _OLD, f"--host {m1.address}")
         m1.run("waypost deploy /srv/shop/r1")
         await_calls(m1)
-        database, system_python = main_process(m1, "db"), m1.run(f"realpath {_SYSTEM_PYTHON}")
-        assert interpreter_of_api(m1) == system_python
+        assert f"+g{releases.short(commit)}" in m1.run("waypost --version")
+        database = main_process(m1, "db")
+        old_python = m1.run(f"realpath {_OLD}/bin/python")
+        assert interpreter_of_api(m1) == old_python
 
         m1.run("waypost cluster upgrade")
         use_build(m1, _NEW)
@@ -134,7 +143,7 @@ def test_upgrade_fails_no_call_and_repeats_no_job(tmp_path: Path) -> None:
         assert m1.run("waypost exec seed -- echo entered") == "entered"
 
         m1.run("waypost cluster upgrade; waypost deploy /srv/shop/r2")
-        assert interpreter_of_api(m1) == system_python
+        assert interpreter_of_api(m1) == old_python
         assert "earlier release" in m1.run("waypost deploy /srv/shop/r1")
         assert starts(m1) == {"db": 1, "migrate": 2, "seed": 1}
         assert (main_process(m1, "db"), build_of(m1, "db")) == (database, _OLD)
@@ -156,7 +165,7 @@ def test_upgrade_fails_no_call_and_repeats_no_job(tmp_path: Path) -> None:
         poll_until(lambda: await_calls(m1)[-1] == "200", "the calls succeed again")
         assert starts(m1) == {"db": 2, "migrate": 2, "seed": 1}
         assert {build_of(m1, name) for name in ("db", "api", "customer")} == {_NEW}
-        assert interpreter_of_api(m1) == system_python
+        assert interpreter_of_api(m1) == old_python
 
 
 @pytest.mark.parametrize("commit", releases.RELEASES[:2], ids=releases.short)

@@ -355,7 +355,7 @@ def clocked(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., ClockedCo
 async def test_leader_is_late_only_if_it_reports_its_role(
     clocked: Callable[..., ClockedConnection], is_leading: bool
 ) -> None:
-    # A node of 1.1 names itself as the leader, but would not say when it no longer leads.
+    # A leader that has stalled recently still names itself, but does not report its role.
     link = clocked()
     link.connection.welcome = wire.Welcome(
         1, "n", "c", 1, wire.PING_MS, wire.DEADLINE_MS, ("n:1", "m:1"), "n", is_leading=is_leading

@@ -120,7 +120,6 @@ class Host:
         self.engine = engine
         self.settings = settings
         self.random = random
-        self.may_rest = False
         self.disk = Disk(hard)
         self.core: Core | None = None
         self.pending_writes: list[Write] = []
@@ -142,7 +141,6 @@ class Host:
             may_lead_first=may_lead_first,
             settings=self.settings,
             random=self.random,
-            may_rest=lambda: self.may_rest,
         )
         self.applied = boot.snap.index
         self.state = self.snapshots[boot.snap.index]

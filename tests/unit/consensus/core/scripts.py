@@ -269,6 +269,7 @@ class ScriptedCluster:
         options = dict(word.split("=") for word in words[1:] if "=" in word)
         first = int(options.get("first", 0))
         settings = Settings(
+            rest=0,  # A script counts on one heartbeat per interval. test_rests.py covers rests.
             heartbeat=30_000_000,  # The scripts state their times for this interval.
             trailing_entries=int(options.get("trailing", 10_000)),
             append_bytes_max=int(options.get("bytes", 1 << 18)),

@@ -68,9 +68,7 @@ def test_freshness_advances_when_its_commit_index_is_applied() -> None:
 
 def started_member(roll: float) -> MemberState:
     epoch = Epoch(1, 1, "raft", {nid: Peer(str(nid), "") for nid in (1, 2, 3)}, 1)
-    return MemberState(
-        1, epoch, Boot(), now=0, settings=LAN, random=lambda: roll, may_rest=lambda: False
-    )
+    return MemberState(1, epoch, Boot(), now=0, settings=LAN, random=lambda: roll)
 
 
 def test_response_from_before_a_restart_confirms_no_read() -> None:

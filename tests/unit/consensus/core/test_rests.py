@@ -5,6 +5,7 @@ from statistics import mean
 import pytest
 
 from waypost._consensus.core.messages import Append
+from waypost._consensus.core.settings import LAN, Settings
 
 from .test_slow_disks import STEP_MS, Cluster
 
@@ -17,13 +18,11 @@ def wait(cluster: Cluster, duration_ms: int) -> None:
 
 
 def idle_cluster(
-    engine: str, *, may_rest: bool = True, seed: int = 0, link_ms: int = STEP_MS
+    engine: str, *, settings: Settings = LAN, seed: int = 0, link_ms: int = STEP_MS
 ) -> tuple[Cluster, int]:
     """Return a cluster of three members, and its leader."""
-    cluster = Cluster(engine, 0, 0, 0, seed=seed, link_ms=link_ms)
+    cluster = Cluster(engine, 0, 0, 0, seed=seed, link_ms=link_ms, settings=settings)
     leader = cluster.commit(within_ms=2000)
-    # The followers must obey a rest even if they have not applied the cluster version yet.
-    cluster.hosts[leader].may_rest = may_rest
     wait(cluster, 500 + seed * STEP_MS)
     return cluster, leader
 
@@ -37,15 +36,12 @@ def appends_per_second(cluster: Cluster) -> list[Append]:
 
 
 @pytest.mark.parametrize("link_ms", [10, 50])
-@pytest.mark.parametrize(("may_rest", "heartbeats"), [(False, 20), (True, 10)])
-def test_idle_leader_rests_if_it_may(
-    engine: str, may_rest: bool, heartbeats: int, link_ms: int
-) -> None:
-    cluster, leader = idle_cluster(engine, may_rest=may_rest, link_ms=link_ms)
+def test_idle_leader_rests(engine: str, link_ms: int) -> None:
+    cluster, leader = idle_cluster(engine, link_ms=link_ms)
 
     appends = appends_per_second(cluster)
 
-    assert [append.connected for append in appends] == [True] * heartbeats
+    assert [append.connected for append in appends] == [True] * 10
     assert cluster.leaders == [leader]
 
 
@@ -76,14 +72,14 @@ def test_rest_does_not_shorten_the_tolerated_pause(engine: str, seed: int) -> No
 
 
 def test_rest_does_not_delay_a_failover(engine: str) -> None:
-    def failover_ms(seed: int, *, may_rest: bool) -> int:
-        cluster, leader = idle_cluster(engine, may_rest=may_rest, seed=seed)
+    def failover_ms(seed: int, settings: Settings) -> int:
+        cluster, leader = idle_cluster(engine, settings=settings, seed=seed)
         del cluster.hosts[leader]
         began_ms = cluster.now_ms
         cluster.commit(within_ms=2000)
         return cluster.now_ms - began_ms
 
-    with_rests = mean(failover_ms(seed, may_rest=True) for seed in range(20))
-    without_rests = mean(failover_ms(seed, may_rest=False) for seed in range(20))
+    with_rests = mean(failover_ms(seed, LAN) for seed in range(20))
+    without_rests = mean(failover_ms(seed, Settings(rest=0)) for seed in range(20))
 
     assert with_rests <= without_rests

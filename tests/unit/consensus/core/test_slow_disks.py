@@ -7,7 +7,7 @@ import pytest
 
 from waypost._consensus.core.contract import FOREVER, Core, HardState, Message
 from waypost._consensus.core.epoch import Epoch, Peer
-from waypost._consensus.core.settings import LAN
+from waypost._consensus.core.settings import LAN, Settings
 
 from .hosts import Host
 
@@ -21,7 +21,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("engine", ["raft", "paxo
 class Cluster:
     """Members whose disks each take a given time per sync."""
 
-    def __init__(self, engine: str, *sync_ms: int, seed: int = 0, link_ms: int = STEP_MS) -> None:
+    def __init__(
+        self,
+        engine: str,
+        *sync_ms: int,
+        seed: int = 0,
+        link_ms: int = STEP_MS,
+        settings: Settings = LAN,
+    ) -> None:
         self._link_ms = link_ms
         self.reads: list[int] = []
         """The request ids of the confirmed reads."""
@@ -31,7 +38,7 @@ class Cluster:
         epoch = Epoch(1, 1, engine, {nid: Peer(str(nid), "") for nid in self.sync_ms}, 1, 1)
         random = Random(seed).random
         self.hosts = {
-            nid: Host(nid, epoch, engine, LAN, random, HardState()) for nid in self.sync_ms
+            nid: Host(nid, epoch, engine, settings, random, HardState()) for nid in self.sync_ms
         }
         self.now_ms = 0
         self.leaders: list[int] = []

@@ -144,7 +144,6 @@ class Walk:
     def _boot(self, nid: int, *, may_lead_first: bool = False) -> None:
         host = self.hosts[nid]
         host.offset = self.rng.randrange(10_000) * MS
-        host.may_rest = nid % 4 != 0  # Some members lack the cluster version, as in an upgrade.
         host.boot(self.clock(nid), may_lead_first=may_lead_first)
         self._after(host)
 

@@ -56,7 +56,6 @@ def make_core(cluster: Cluster, nid: Nid, epoch: Epoch, boot: Boot, may_lead_fir
         may_lead_first=may_lead_first,
         settings=LAN,
         random=cluster.rng.random,
-        may_rest=lambda: True,
     )
 
 

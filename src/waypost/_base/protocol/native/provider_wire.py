@@ -98,7 +98,7 @@ class Drained(msgspec.Struct, frozen=True, array_like=True, gc=False):
     warning: str | None = None
     """Says if an operator's drain has left no healthy instance that is meant to get calls.
 
-    It is "" if there is one, and None for a provider's own drain or a node of Waypost 1.1.
+    It is "" if there is one, and None for a provider's own drain.
     """
 
 

@@ -94,7 +94,7 @@ class NodeReports:
         """Build this node's report.
 
         ``subject`` is the service for the topic "calls". For "details", it may be a ``Reader`` in
-        JSON. That is no topic of its own, because release 1.1 logs an error for an unknown topic.
+        JSON.
         """
         node = self._node
         engine = node.engine
@@ -147,13 +147,7 @@ class NodeReports:
         subject = msgspec.json.encode(reader).decode()
         reports = await self.gather("details", subject, _PROBLEMS_WAIT_S)
 
-        by_node = dict[str, list[NodeProblem]]()
-        for report in reports:
-            if report.problems is not None:
-                by_node[report.name] = report.problems
-            elif report.details is not None:
-                by_node[report.name] = reader.among_unselected(report.details.problems)
-
+        by_node = {report.name: report.problems or [] for report in reports}
         silent = [name for name in names if name not in by_node]
         return with_silent(merged(self._node.name, by_node), silent), reports
 
