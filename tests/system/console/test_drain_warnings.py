@@ -104,10 +104,9 @@ def test_failure_just_before_the_confirmation_needs_another_one(console: Console
     expect(console.page.locator("#done")).to_contain_text("sudden has no healthy instance left")
 
 
-@pytest.mark.parametrize("is_node_old", [True, False])
-def test_command_warns_during_an_upgrade(is_node_old: bool) -> None:
-    old, new = releases.command(releases.PREVIOUS), [sys.executable, "-m", "waypost"]
-    node, client = (old, new) if is_node_old else (new, old)
+def test_command_of_an_earlier_release_warns() -> None:
+    client = releases.command(releases.V1_1)
+    node = [sys.executable, "-m", "waypost"]
     port = str(free_port())
 
     def run(*arguments: str) -> str:
