@@ -69,6 +69,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} is using more than 70% of its file descriptors.", runbook: "docs/reference/runbook.md#waypostfewfilesleft"}
+      - alert: WaypostChecksBehind
+        expr: waypost_problems{kind="ChecksBehind"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot run its health checks on time.", runbook: "docs/reference/runbook.md#waypostchecksbehind"}
       - alert: WaypostComponentDown
         expr: waypost_problems{kind="ComponentDown"} > 0
         for: 2m

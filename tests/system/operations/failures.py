@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -339,6 +340,24 @@ def use_up_descriptors(lab: Lab) -> Iterator[NodeProcess]:
         for client in sockets[:15]:  # Free descriptors with low numbers must not hide the problem.
             client.close()
         yield node
+
+
+@causes("ChecksBehind", "warning")
+def register_too_many_checks(lab: Lab) -> Iterator[NodeProcess]:
+    def write_all(**fields: object) -> None:
+        for numbers in batched(range(3_000), 500, strict=True):
+            items = [{"service": "orders", "id": f"o{number}", **fields} for number in numbers]
+            lab.request(node, "POST", "/api/v1/batch", json={"items": items}).raise_for_status()
+
+    node = lab.single()
+    host, port = split_host_port(node.http)
+    check = {"id": "up", "kind": "tcp", "target": node.http, "interval": 1}
+    write_all(op="register", host=host, port=port, ttl=0, checks=[check])
+    # Until their first probes, the instances may make the service count as degraded.
+    poll_until(lambda: lab.problems(node) - {"SlowDisk"} == {"ChecksBehind"})
+    yield node
+
+    write_all(op="deregister")
 
 
 @causes("ComponentDown", "warning")

@@ -19,6 +19,7 @@ from waypost._apps.proxy.inbound.program import CHECKS_PATH, Probe
 from waypost._base.os.terminal import warn
 from waypost._client.lifecycle.ready_port import text_response
 from waypost._client.probes.dialing import PlainDialer
+from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._client.provider.check import Check, CheckDefinition, complete_checks
@@ -45,6 +46,7 @@ class LocalChecks:
         """
         self._is_stopping = is_stopping
         self._prober = Probes(PlainDialer())
+        self._pacer = ProbePacer()
         self._statuses = dict[str, str]()
         self.for_nodes = list[Check]()  # The checks to register.
         self.probes = dict[bytes, Probe]()  # The probe for each secret path.
@@ -77,6 +79,7 @@ class LocalChecks:
 
         If the check is critical because the program has not answered, the response is empty.
         """
+        await self._pacer.wait_for_turn(check)
         result = await self._prober.probe(check)
 
         has_changed = result.status != self._statuses.get(check.id, "passing")

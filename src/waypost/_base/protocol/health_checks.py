@@ -89,7 +89,8 @@ class Check(msgspec.Struct, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 0
     """The probe timeout, which may exceed the interval.
 
-    0 selects 10 seconds or the interval, whichever is shorter.
+    0 selects 10 seconds or the interval, whichever is shorter. A distant target also gets the time
+    of the round trips, up to 10 seconds in all.
     """
     ttl_ms: int = 0
     method: str = "GET"

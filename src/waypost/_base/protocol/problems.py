@@ -25,6 +25,7 @@ KINDS: Final = (
     "AuditLogFailing",
     "EtcdFailing",
     "FewFilesLeft",
+    "ChecksBehind",
     "ComponentDown",
     "ServiceDown",
     "ServiceDegraded",

@@ -16,15 +16,20 @@ import msgspec
 from waypost._base.net.host_names import address_family
 from waypost._base.net.host_port import join_host_port, split_host_port
 from waypost._base.net.os_errors import failure_reason
-from waypost._base.protocol.health_checks import Check
+from waypost._base.net.tls import verifying_context
+from waypost._base.protocol.health_checks import TIMEOUT_MS_DEFAULT, Check
 from waypost._client.probes import grpc_probe, http_probe
 from waypost._client.probes.dialing import NotDialled, ProbeDialer
 from waypost._client.probes.probe_result import ProbeResult
+from waypost._client.probes.probe_timeout import ProbeTimer, probe_timeout
 lazy from waypost._client.probes.script_probe import Scripts
 
 # The maximum number of redirects per probe, which prevents endless redirect loops. The value
 # matches the limit of Go's HTTP client, which Consul uses.
 REDIRECTS_MAX: Final = 10
+
+# The event loop's own limit on a handshake must never end a probe, because it counts stalls.
+_HANDSHAKE_S: Final = 1e6
 
 
 class ResponseReader(Protocol):
@@ -51,8 +56,9 @@ class _Server(NamedTuple):
 
 
 class _Progress(msgspec.Struct):
-    """How far a probe has come. It is read only to build the result after a timeout or an error."""
+    """How far a probe has come, which explains a timeout or an error."""
 
+    spare_s: float  # How much the timeout may still grow for a distant target.
     has_connected: bool = False  # Whether any request of the probe has established its connection.
     stage: str = ""  # The step that the latest request has reached, for the output of a failure.
     redirect: str = ""  # A note for the output if the latest request followed a redirect.
@@ -79,9 +85,12 @@ class Probes:
             return await self._run_script(check)
 
         timeout_s = check.probe_timeout_ms / 1000
-        progress = _Progress()
+        # A default timeout that a short interval has reduced can be less than the round trips take.
+        longest_s = (check.timeout_ms or TIMEOUT_MS_DEFAULT) / 1000
+        progress = _Progress(spare_s=longest_s - timeout_s)
         try:
-            return await self._follow_redirects(check, timeout_s, progress)
+            async with probe_timeout(timeout_s) as timer:
+                return await self._follow_redirects(check, timer, progress)
         except TimeoutError:
             return _result_of_timeout(check, timeout_s, progress)
         except NotDialled as error:
@@ -109,25 +118,22 @@ class Probes:
         return await self._scripts.run(check)
 
     async def _follow_redirects(
-        self, check: Check, left_s: float, progress: _Progress
+        self, check: Check, timer: ProbeTimer, progress: _Progress
     ) -> ProbeResult:
-        """Send the check's request, and one more for each redirect, all within ``left_s``."""
-        loop = asyncio.get_running_loop()
+        """Send the check's request, and one more for each redirect."""
         next_check = check
         previous: _Server | None = None
         for _ in range(REDIRECTS_MAX + 1):
             progress.stage = "looking up the host"
             progress.reader = None
             endpoint = endpoint_of(next_check)
-            await self._dialer.load_names(endpoint.host, check.registered_from)
-            # The time to load the certificates must not count against the target.
-            context = await self._contexts.of(next_check) if endpoint.is_tls else None
+            with timer.paused():  # Neither step depends on the target.
+                await self._dialer.load_names(endpoint.host, check.registered_from)
+                context = await self._contexts.of(next_check) if endpoint.is_tls else None
 
-            ends_s = loop.time() + left_s
-            async with asyncio.timeout_at(ends_s):
-                result, previous = await self._send_request(next_check, context, previous, progress)
-            left_s = ends_s - loop.time()
-
+            result, previous = await self._send_request(
+                next_check, context, previous, timer, progress
+            )
             if result.elsewhere is None:
                 return result
             next_check = result.elsewhere
@@ -144,6 +150,7 @@ class Probes:
         check: Check,
         context: ssl.SSLContext | None,
         previous: _Server | None,
+        timer: ProbeTimer,
         progress: _Progress,
     ) -> tuple[ProbeResult, _Server]:
         """Send one request, and return its result and the server that has responded.
@@ -155,7 +162,7 @@ class Probes:
         async def try_address(address: str) -> tuple[ProbeResult, _Server]:
             progress.stage = "connecting"
             server_name = check.tls_server_name or host
-            result = await _exchange(check, address, port, server_name, context, progress)
+            result = await _exchange(check, address, port, server_name, context, timer, progress)
             return result, _Server(host, address)
 
         # After a redirect to the same host, reuse its address. A second lookup could return another
@@ -191,7 +198,7 @@ async def _new_context(check: Check) -> ssl.SSLContext:
         context.verify_mode = ssl.CERT_NONE
     else:
         # Use a thread, because loading the system certificates takes tens of milliseconds.
-        context = await asyncio.to_thread(ssl.create_default_context)
+        context = await asyncio.to_thread(verifying_context)
     if check.kind == "grpc":
         context.set_alpn_protocols([grpc_probe.ALPN])
     return context
@@ -235,6 +242,7 @@ async def _exchange(
     port: int,
     server_name: str,
     context: ssl.SSLContext | None,
+    timer: ProbeTimer,
     progress: _Progress,
 ) -> ProbeResult:
     """Connect to an address, send the check's request if it has one, and read the result."""
@@ -252,19 +260,26 @@ async def _exchange(
     transport: asyncio.Transport | None = None
 
     # Connect separately, because a busy server accepts a connection but delays the handshake.
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
     sock = await _open_socket(address, port)
     progress.has_connected = True
     if context is not None:
         progress.stage = "negotiating TLS"
 
+    # Connecting has taken one round trip. The request takes another, and TLS up to two.
+    round_trips = 2 if context is None else 4
+    distance_s = min(round_trips * (loop.time() - began_s), progress.spare_s)
+    progress.spare_s -= distance_s
+    timer.extend(distance_s)
+
     try:
-        transport, _ = await asyncio.get_running_loop().create_connection(
+        transport, _ = await loop.create_connection(
             lambda: connection,
             sock=sock,
             ssl=context,
             server_hostname=server_name if context is not None else None,
-            # The default of 60 s would end a longer probe with another error than a timeout.
-            ssl_handshake_timeout=2 * check.probe_timeout_ms / 1000 if context else None,
+            ssl_handshake_timeout=_HANDSHAKE_S if context else None,
         )
         if reader is None:
             return ProbeResult("passing", f"TCP connect {check.target}: Success")

@@ -24,6 +24,7 @@ from typing import IO, Final, cast
 
 from waypost._base.protocol.health_checks import Check, CheckStatus
 from waypost._client.probes.probe_result import ProbeResult
+from waypost._client.probes.probe_timeout import probe_timeout
 from waypost.model._limits import OUTPUT_BYTES_MAX
 
 # The maximum number of concurrent scripts. Each running script needs a process and a thread.
@@ -78,7 +79,9 @@ async def _wait_for_result(check: Check, process: subprocess.Popen[bytes]) -> Pr
         await asyncio.get_running_loop().connect_read_pipe(
             lambda: output, cast("IO[bytes]", process.stdout)
         )
-        await asyncio.wait((ended,), timeout=timeout_s)
+        with contextlib.suppress(TimeoutError):
+            async with probe_timeout(timeout_s):
+                await asyncio.wait((ended,))
         if ended.done():
             await asyncio.wait((output.is_over,), timeout=LINGER_S)
         code = process.returncode  # None if the script is still running.

@@ -35,6 +35,7 @@ from waypost._base.protocol.health_checks import (
 )
 from waypost._base.protocol.native import agent_wire, wire
 from waypost._base.protocol.native.commands import ReportCheck
+from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._compat.agent.connections import Link
@@ -49,17 +50,17 @@ from waypost._server.features.checks.schedule import (
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.tenants import SharedLimit, in_turns
+from waypost._server.tenants import SharedLimit, in_turns, tenant_of
 from waypost._server.transport.dialer import COUNTED_S, Dialer
 from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.agent")
 
-# The limit on concurrent probes, and on probes per second, which leaves most of a core free.
+# The limit on concurrent probes, each of which needs a socket.
 PROBES_MAX: Final = 512
 
-# How long a check keeps its status without a probe. It is three times the default timeout.
-SKIPPED_S: Final = 30.0
+# The separate limit for critical checks whose probes time out, so that they delay no others.
+SLOW_PROBES_MAX: Final = 256
 
 # The maximum size of a batch of reports, which takes a node a few milliseconds to store.
 BATCH_BYTES: Final = 64 << 10
@@ -69,12 +70,6 @@ FAILED_MAX: Final = 16
 
 # The bytes that each report counts on top of its text. This caps a batch at 64 reports.
 _REPORT_BYTES: Final = 1_024
-
-_NO_SLOT: Final = ProbeResult(
-    "critical",
-    "This check's owner has too many probes on the agent. Use longer intervals.",
-    is_busy=True,
-)
 
 
 class Finding(NamedTuple):
@@ -156,12 +151,46 @@ class CheckTracker:
         )
 
 
+class _LimitedProbes:
+    """Runs the probes of all checks within the agent's limits, and logs if they come late."""
+
+    def __init__(self, dialer: Dialer) -> None:
+        self._probes = Probes(dialer)
+        self._pacer = ProbePacer()
+        self._slots = Slots(SharedLimit(PROBES_MAX))
+        self._slow_slots = Slots(SharedLimit(SLOW_PROBES_MAX))
+        self._was_behind = False
+
+    async def probe(self, check: Check, account: str, *, times_out: bool) -> ProbeResult:
+        due_s = asyncio.get_running_loop().time()
+        slots = self._slow_slots if times_out else self._slots
+        async with slots.hold(account):
+            await self._pacer.wait_for_turn(check, (tenant_of(account), times_out))
+            if not times_out:  # Such checks are delayed on purpose.
+                self._pacer.note_start(check, due_s)
+            await pause()  # Probes share the time slices with requests.
+            result = await self._probes.probe(check)
+
+        if result.is_busy:
+            self._pacer.note_missed()
+        self._warn_if_behind()
+        return result
+
+    def _warn_if_behind(self) -> None:
+        is_behind = self._pacer.is_behind
+        if is_behind and not self._was_behind:
+            log.warning(
+                "This agent cannot run its health checks on time, so it notices failures late. "
+                "Use longer intervals."
+            )
+        self._was_behind = is_behind
+
+
 class LocalChecks:
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
         """Set up the checks. ``on_change`` is called when a check has a new finding to report."""
         self._on_change = on_change
-        self._slots = Slots(SharedLimit(PROBES_MAX))
-        self._probes = Probes(dialer)
+        self._probes = _LimitedProbes(dialer)
         self._running: dict[CheckKey, _RunningCheck] = {}
 
     def update(self, by_account: Mapping[str, list[CheckState]]) -> None:
@@ -177,7 +206,7 @@ class LocalChecks:
                     old.tracker.in_catalog = state
                 else:
                     self._running[key] = _RunningCheck(
-                        account, state, self._probes, self._slots, self._on_change
+                        account, state, self._probes, self._on_change
                     )
 
         for removed in before.values():
@@ -260,26 +289,22 @@ class _RunningCheck:
         self,
         account: str,
         in_catalog: CheckState,
-        probes: Probes,
-        slots: Slots,
+        probes: _LimitedProbes,
         on_change: Callable[[], None],
     ) -> None:
         self.account = account
         self.tracker = CheckTracker(in_catalog)
-        # True at the start, and after skipped probes have made the check fail. The status then does
-        # not come from a regular probe of this task. The next regular result therefore replaces it
-        # at once, regardless of the check's thresholds.
+        # True until the status comes from a regular probe of this task. The first regular result
+        # replaces the status at once, regardless of the check's thresholds.
         self._is_status_provisional = True
 
         # The number of results in a row that were better (positive) or worse (negative) than the
         # status.
         self._streak = 0
 
-        # The start of the current series of skipped probes, or None if the latest probe ran.
-        self._skipped_since_s: float | None = None
+        self._is_slow = False  # Whether the latest probe timed out.
 
         self._probes = probes
-        self._slots = slots
         self._on_change = on_change
         self.task = asyncio.get_running_loop().create_task(self._run())
 
@@ -301,15 +326,12 @@ class _RunningCheck:
             began_s = clock()
             regular_delay_s = next_s(check, random())
             result = await self._probe()
-
-            was_skipped = result.is_busy
-            if not was_skipped:
-                self._skipped_since_s = None
+            self._is_slow = result.is_slow
 
             # A regular result ends the grace period early, because the status is then reliable.
             is_in_grace_period = self._is_status_provisional and clock() < grace_ends_s
-            if was_skipped:
-                delay_s = self._handle_skipped(result, began_s, regular_delay_s)
+            if result.is_busy:
+                delay_s = self._handle_skipped(result, regular_delay_s)
             elif is_in_grace_period and result.status == "critical":
                 delay_s = self._handle_failure_in_grace_period(result, grace_ends_s - clock())
             else:
@@ -317,16 +339,14 @@ class _RunningCheck:
 
             await asyncio.sleep(began_s + delay_s - clock())
 
-    def _handle_skipped(self, result: ProbeResult, began_s: float, regular_delay_s: float) -> float:
+    def _handle_skipped(self, result: ProbeResult, regular_delay_s: float) -> float:
         """Handle a probe that a limit has prevented, and return the delay before the next one.
 
-        The check keeps its status, unless its probes have been skipped for ``SKIPPED_S``.
+        The check keeps its status. If it is new and critical, its output tells users why.
         """
-        if self._skipped_since_s is None:
-            self._skipped_since_s = began_s
-        if asyncio.get_running_loop().time() - self._skipped_since_s >= SKIPPED_S:
+        has_result = self.tracker.finding is not None or self.tracker.in_catalog.output
+        if self.tracker.status == "critical" and not has_result:
             self._record(result)
-            self._is_status_provisional = True
 
         # Each probe counts toward the limits for at least ``COUNTED_S``, so retry just after that.
         return min(regular_delay_s, COUNTED_S + random())
@@ -362,27 +382,12 @@ class _RunningCheck:
         # check. The probe needs only the client, which decides where the probe may connect.
         _, origin = agent_of(self.tracker.in_catalog.check)
         check = structs.replace(self.tracker.in_catalog.check, registered_from=origin)
+        times_out = self._is_slow and self.tracker.status == "critical"
         try:
-            return await self._probe_in_slot(check)
+            return await self._probes.probe(check, self.account, times_out=times_out)
         except Exception as error:  # The check must not keep its status if this task ends.
             log.exception("The probe for check %r failed unexpectedly.", check.id)
             return ProbeResult("critical", f"The probe failed: {error}")
-
-    async def _probe_in_slot(self, check: Check) -> ProbeResult:
-        try:
-            async with asyncio.timeout(SKIPPED_S):
-                await self._slots.take(self.account)
-        except TimeoutError:
-            return _NO_SLOT
-
-        loop = asyncio.get_running_loop()
-        until_s = loop.time() + COUNTED_S
-        try:
-            await pause()  # Hundreds of probes in one iteration would delay all requests.
-            return await self._probes.probe(check)
-        finally:
-            # Keep the slot for at least ``COUNTED_S``, so that the slots also limit the rate.
-            loop.call_at(until_s, self._slots.release, self.account)
 
     def _fails_for_new_reason(self, result: ProbeResult) -> bool:
         finding = self.tracker.finding

@@ -255,7 +255,7 @@ async def test_result_does_not_wait_for_the_results_of_another_tenant(
         assert len(wire.encode(batch)) < 2 * checks.BATCH_BYTES
 
 
-async def test_hung_probes_fail_only_the_checks_of_their_tenant(
+async def test_hung_probes_delay_only_the_checks_of_their_tenant(
     server: LocalServer,
     start: Start,
     web: str,
@@ -264,14 +264,14 @@ async def test_hung_probes_fail_only_the_checks_of_their_tenant(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(checks, "PROBES_MAX", 4)
-    monkeypatch.setattr(checks, "SKIPPED_S", 0.1)
-    monkeypatch.setattr(checks, "COUNTED_S", 0)
     async with start() as agent:
         await add_checks(agent, "other", other, 5, Status="passing")
-        await wait_until(lambda: statuses(server, "other").count("critical") == 3, "three fail")
+        slots = agent.agent.session._checks.local._probes._slots
+        await wait_until(lambda: slots._waiting, "the tenant's slots are taken")
 
         await add_checks(agent, "web", web)
         await wait_until(lambda: statuses(server, "web") == ["passing"], "the check passes")
+        assert statuses(server, "other") == ["passing"] * 5
 
 
 @pytest.mark.usefixtures("probes")

@@ -5,7 +5,7 @@ A probed check, such as one of an HTTP endpoint, takes these steps:
 1. A registration, or ``operations``, writes the check to the catalog.
 2. On every node, ``CheckRunner`` in ``runner`` adds it to the *roster*, which has each check with
    its state on this node. The one member that ``assignment`` chooses starts it.
-3. ``probe_scheduler`` starts a probe in each interval.
+3. ``probe_scheduler`` starts a probe in each interval, or later if the node has too many.
 4. ``prober`` chooses the probing member and the address, and ``waypost._client.probes`` connects.
 5. ``Results.take`` in ``results`` counts the result, and writes a changed status to the log.
 6. The catalog applies the status, and derives the health of the instance.

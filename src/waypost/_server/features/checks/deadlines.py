@@ -190,7 +190,11 @@ class Reaper:
         entry.reap_timer = self._loop.call_later(RETRY_S, self._poll, entry)
         if not self._can_receive_results(current) or self._has_silent_instance_in_use(current):
             self.restart(entry, after_outage=True)
-        elif self._loop.time() >= entry.reap_from_s:
+            return
+
+        # A new check is critical, and a node that is behind may take long to probe it.
+        awaits_first_probe = not current.output and (entry.is_waiting or bool(entry.probes))
+        if self._loop.time() >= entry.reap_from_s and not awaits_first_probe:
             self._results.offer(entry, _removal_of(current))
 
     def _can_receive_results(self, state: CheckState) -> bool:

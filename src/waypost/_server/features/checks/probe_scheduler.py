@@ -1,20 +1,21 @@
-"""Start the probes of this node's checks on time, within a limit on concurrent probes.
+"""Start the probes of this node's checks on time, within limits on their number and rate.
 
 The concurrent probes are limited by two separate pools, called *probe lanes*. If a critical check's
 probe times out, the check moves to the slow lane until its target responds. Unresponsive targets
 therefore cannot delay the probes of healthy targets. Each tenant has a share of each lane.
-``schedule`` has the delays.
+A probe that has a slot then waits for its turn from the pacer. ``schedule`` has the delays.
 """
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from random import Random
 from typing import Final
 
 from waypost._base.protocol.health_checks import BY_AGENT, NodeName
+from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.features.checks.alias_checks import result_of_alias
 from waypost._server.features.checks.assignment import Members, is_served_by_its_agent
@@ -28,7 +29,7 @@ from waypost._server.features.checks.schedule import (
 )
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.tenants import FairQueue, SharedLimit
+from waypost._server.tenants import FairQueue, SharedLimit, tenant_of
 from waypost.errors import WaypostError
 
 log = logging.getLogger("waypost.health_checks")
@@ -67,7 +68,8 @@ class ProbeScheduler:
 
     1. Idle. Its ``timer`` calls ``probe_now``, which at once sets the timer for the next probe.
     2. Waiting (``is_waiting``), only if its lane is full. It starts when a slot is released.
-    3. Probing (``probes`` has one or two tasks). Each task passes its result to ``Results.take``.
+    3. Probing (``probes`` has one or two tasks). Each task waits for its turn, probes, and passes
+       its result to ``Results.take``.
 
     If the timer fires in state 2 or 3, it only sets ``is_late``. The missed probe then starts as
     soon as the running ones have finished. ``is_mine`` becomes False when the check is removed or
@@ -79,6 +81,7 @@ class ProbeScheduler:
         node: Node,
         members: Members,
         prober: Prober,
+        pacer: ProbePacer,
         *,
         regular_slots: int,
         slow_slots: int,
@@ -93,6 +96,7 @@ class ProbeScheduler:
         self._node = node
         self._members = members
         self._prober = prober
+        self._pacer = pacer
         self._lane = _Lane(regular_slots)
         self._slow_lane = _Lane(slow_slots)
         self._random = random
@@ -154,6 +158,7 @@ class ProbeScheduler:
         times_out = entry.is_slow and entry.state.status == "critical"
         lane = self._slow_lane if times_out else self._lane
         entry.account = self._node.catalog.owners.owner_of_check(entry.key)
+        entry.queued_s = self._loop.time()
         if lane.has_room(entry.account):
             self._begin_first(entry, lane)
         else:
@@ -161,10 +166,16 @@ class ProbeScheduler:
             lane.waiting.push(entry.account, entry)
 
     def _begin_first(self, entry: RosterEntry, lane: _Lane) -> None:
-        """Start a probe in a lane that has room, and schedule its confirmation if it needs one."""
+        """Start a regular probe in a lane that has room."""
         entry.is_waiting = False
-        if not entry.is_mine:
-            return
+        if entry.is_mine:
+            self._start_task(entry, lane, self._run_first(entry, lane))
+
+    async def _run_first(self, entry: RosterEntry, lane: _Lane) -> None:
+        """Run a regular probe in its turn, and schedule its confirmation if it needs one."""
+        await self._wait_for_turn(entry, lane)
+        if lane is self._lane:  # The slow lane delays its checks on purpose.
+            self._pacer.note_start(entry.state.check, entry.queued_s)
 
         entry.began_s = self._loop.time()
         if needs_confirmation(entry.state, entry.streak, is_shared=self._prober.is_shared(entry)):
@@ -172,18 +183,27 @@ class ProbeScheduler:
             entry.confirmation_timer = self._loop.call_later(
                 delay_s, self._begin_confirmation, entry, lane
             )
-        self._start_task(entry, lane, entry.probing_member)
+        await self._run(entry, entry.probing_member)
 
     def _begin_confirmation(self, entry: RosterEntry, lane: _Lane) -> None:
         """Start the confirmation probe on the next member, unless the lane is full."""
         entry.confirmation_timer = None
         if lane.has_room(entry.account):
-            next_member = member_after(entry.probing_member, self._members.living)
-            self._start_task(entry, lane, next_member)
+            self._start_task(entry, lane, self._run_confirmation(entry, lane))
 
-    def _start_task(self, entry: RosterEntry, lane: _Lane, member: NodeName) -> None:
+    async def _run_confirmation(self, entry: RosterEntry, lane: _Lane) -> None:
+        next_member = member_after(entry.probing_member, self._members.living)
+        await self._wait_for_turn(entry, lane)
+        await self._run(entry, next_member)
+
+    async def _wait_for_turn(self, entry: RosterEntry, lane: _Lane) -> None:
+        await self._pacer.wait_for_turn(entry.state.check, (tenant_of(entry.account), lane))
+
+    def _start_task(
+        self, entry: RosterEntry, lane: _Lane, probe: Coroutine[None, None, None]
+    ) -> None:
         lane.count(entry.account, 1)
-        task = self._loop.create_task(self._run(entry, member))
+        task = self._loop.create_task(probe)
         entry.probes.add(task)
         self._tasks.add(task)
         task.add_done_callback(partial(self._on_task_done, entry, entry.account, lane))
@@ -232,6 +252,8 @@ class ProbeScheduler:
 
         if self._is_blocked_from_outside(result, home_node):
             return
+        if result.is_busy:
+            self._pacer.note_missed()
         if _is_ignorable_skip(entry, result):
             self._log_skipped(entry, result)
             return
@@ -263,9 +285,8 @@ class ProbeScheduler:
 def _is_ignorable_skip(entry: RosterEntry, result: ProbeResult) -> bool:
     """Return True if the node was too busy to probe, and the check has a status that it can keep.
 
-    A check that has no result yet, or whose target is new, has no such status. It takes the
-    skipped probe as a failure, whose output tells users why the target was not probed.
+    A new check that is critical takes the skipped probe as its result, whose output tells users
+    why the target was not probed.
     """
-    has_result = bool(entry.state.output)
-    has_new_target = bool(entry.grace_ends_s)
-    return result.is_busy and has_result and not has_new_target
+    needs_explanation = entry.state.status == "critical" and not entry.state.output
+    return result.is_busy and not needs_explanation

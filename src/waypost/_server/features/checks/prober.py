@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from waypost._base.protocol.health_checks import Check, CheckKey, CheckState, NodeName
+from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.instances.sessions import has_silent_session
@@ -30,7 +31,7 @@ from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.registry.node import Node
 from waypost._server.registry.peers import Channel, PeerChannels
 from waypost._server.runtime.scheduler import ACCOUNT
-from waypost._server.tenants import SharedLimit
+from waypost._server.tenants import SharedLimit, tenant_of
 from waypost.errors import Unavailable, WaypostError
 
 log = logging.getLogger("waypost.health_checks")
@@ -60,10 +61,11 @@ def member_after(member: NodeName, members: Sequence[NodeName]) -> NodeName:
 class PeerProbes:
     """Requests probes from other members, and runs the probes that they request."""
 
-    def __init__(self, node: Node, probes: Probes, files: int) -> None:
+    def __init__(self, node: Node, probes: Probes, pacer: ProbePacer, files: int) -> None:
         """Set up the probes. ``files`` is the open-file limit of the process."""
         self._node = node
         self._probes = probes
+        self._pacer = pacer
         # The number of further probes that may start for other members. Each needs a socket.
         self._free = min(SERVED_MAX, files // 16)
         # The running probes by check owner, which limits each tenant to its share.
@@ -107,6 +109,8 @@ class PeerProbes:
         self._shares.add(account, shares)
         ACCOUNT.set(account)
         try:
+            # The member waits only briefly, so do not queue behind this node's own probes.
+            await self._pacer.wait_for_turn(check, (tenant_of(account), PROBE))
             return _encode(await self._probes.probe(check))
         finally:
             self._free += 1

@@ -28,6 +28,7 @@ from waypost._base.net.host_port import join_host_port
 from waypost._base.net.os_errors import failure_reason
 from waypost._base.protocol.native.provider_wire import Verified
 from waypost._client.probes.dialing import NotDialled
+from waypost._client.probes.probe_timeout import probe_timeout
 from waypost._server.registry.sessions.port_evidence import PortState
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
@@ -156,7 +157,7 @@ class Reachability:
         ACCOUNT.set(account)
         origin = self._dialer.policy.registered_from(seen_as)
         await self._dialer.load_names(host, origin)
-        async with self._slots.hold(account), asyncio.timeout(DIAL_TIMEOUT_S):
+        async with self._slots.hold(account), probe_timeout(DIAL_TIMEOUT_S):
             await self._dialer.dial(host, origin, lambda address: _connect(address, port))
 
     def has_room(self, account: str) -> bool:

@@ -38,6 +38,7 @@ class RosterEntry:
     # The timer that starts the confirmation probe.
     confirmation_timer: asyncio.TimerHandle | None = None
 
+    queued_s: float = 0.0  # When the latest regular probe was due.
     began_s: float = 0.0  # When the first running probe started.
     probing_member: NodeName = ""  # The member that runs the next probe (see `prober`).
     # The identity that owned the check when its latest probe was due, if any did.

@@ -14,13 +14,15 @@ Clients may have been unable to report TTL checks during the outage, so all TTLs
 
 import asyncio
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from random import Random
 from typing import Final
 
 import msgspec
 
 from waypost._base.protocol.health_checks import CheckKey, CheckState
+from waypost._base.protocol.problems import NodeProblem
+from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe import Probes
 from waypost._server.catalog.state import Applied
 from waypost._server.features.checks.alias_checks import AliasChecks
@@ -77,7 +79,9 @@ class CheckRunner:
         self._loop = asyncio.get_running_loop()
         self._random = Random()  # This generator is only used for jitter.
         self._members = Members(node)
-        self._prober = Prober(node, self._members, probes, PeerProbes(node, probes, files))
+        self._pacer = ProbePacer()
+        peer_probes = PeerProbes(node, probes, self._pacer, files)
+        self._prober = Prober(node, self._members, probes, peer_probes)
 
         self._roster = Roster()
         self._scan_timer: asyncio.TimerHandle | None = None
@@ -93,6 +97,7 @@ class CheckRunner:
             node,
             self._members,
             self._prober,
+            self._pacer,
             regular_slots=max(1, min(regular_slots, sockets_max)),
             slow_slots=max(1, min(slow_slots, sockets_max)),
             random=self._random,
@@ -108,7 +113,8 @@ class CheckRunner:
         self._renewals: Channel
 
     def attach(self, peers: PeerChannels) -> None:
-        """Serve the requests of the other members, which may arrive before ``start``."""
+        """Report problems, and serve the other members, whose requests may precede ``start``."""
+        self._node.problems.add(self._problems)
         self._prober.peer_probes.attach(peers)
         self._renewals = peers.channel(RENEW_TTL, self._on_renewal)
 
@@ -136,6 +142,14 @@ class CheckRunner:
             self._stop_check(entry)
         self._scheduler.clear_queues()
         await cancel_all(self._tasks)
+
+    def _problems(self) -> Iterator[NodeProblem]:
+        if self._pacer.is_behind:
+            message = (
+                f"This node cannot run its {self.mine:,} health checks on time, so it notices "
+                "failures late. Use longer intervals, or add members."
+            )
+            yield NodeProblem("ChecksBehind", "warning", message)
 
     # Check assignment
 

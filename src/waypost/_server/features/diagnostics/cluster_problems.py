@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from waypost._base.protocol.access.identities import Grants, Identity
 from waypost._base.protocol.native.applications import environment_of
 from waypost._base.protocol.problems import NodeProblem
-from waypost._server.catalog.access.grants import may_view
 from waypost._server.features.diagnostics.placements import namespaces_of
 from waypost._server.features.diagnostics.visibility import is_in_namespace
 from waypost._server.registry.node import Node
@@ -32,6 +31,7 @@ _OF_NODE: Final = (
     "AuditLogFailing",
     "EtcdFailing",
     "FewFilesLeft",
+    "ChecksBehind",
     "ComponentDown",
     "BackupOverdue",
 )
@@ -64,12 +64,6 @@ class Reader(msgspec.Struct, frozen=True):
         identity = Identity("", self.grants, generation=0)
         problems = visible_problems(node, identity, partial(is_in_namespace, self.namespace))
         return list(filter(is_chosen, problems))
-
-    def among_unselected(self, problems: list[NodeProblem]) -> list[NodeProblem]:
-        """Select from the complete list, which a node of release 1.1 sends for any reader."""
-        if not self.namespace and (self.grants.admin or may_view(self.grants, "")):
-            return problems
-        return [problem for problem in problems if problem.kind in (*_OF_NODE, "NoQuorum")]
 
 
 def merged(own: str, by_node: dict[str, list[NodeProblem]]) -> list[NodeProblem]:

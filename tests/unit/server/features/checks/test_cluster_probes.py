@@ -9,6 +9,7 @@ import pytest
 from tests.support.waiting import wait_until
 from waypost._base.protocol.health_checks import Check
 from waypost._base.protocol.native.commands import PutCheck
+from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.startup import open_node
@@ -62,7 +63,7 @@ class TwoMembers:
         self.remote = Network()
         self.runner = CheckRunner(node, cast("Any", self.local))
         self.runner.attach(self)
-        self.other = PeerProbes(node, cast("Any", self.remote), files=1_024)
+        self.other = PeerProbes(node, cast("Any", self.remote), ProbePacer(), files=1_024)
         self.is_cut_off = False
         self.are_possible = True
 

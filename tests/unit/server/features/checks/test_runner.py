@@ -18,7 +18,7 @@ from tests.support.waiting import wait_until
 from waypost._base.protocol.health_checks import Check, CheckState
 from waypost._base.protocol.native.commands import Command, OpenLockSession, PutCheck, SetRouting
 from waypost._base.protocol.routing.rules import RoutingRule
-from waypost._client.probes import probe
+from waypost._client.probes import pacer, probe
 from waypost._client.probes.http_probe import HttpResponseReader
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.tables.ownership import Share
@@ -234,6 +234,32 @@ async def test_slow_targets_of_one_tenant_delay_no_other_tenant(harness: RunnerH
     assert await harness.wait_for_health("passing", "good") < 1
     await slow.wait_for_requests(100)
     assert harness.record("slow-59").health == "passing"
+
+
+@pytest.mark.slow
+async def test_node_with_too_many_checks_probes_later_and_reports_it(
+    harness: RunnerHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def problems() -> list[str]:
+        return [problem.kind for problem in harness.node.problems.current()]
+
+    monkeypatch.setattr(pacer, "_ROUND_S", 5)  # That leaves 4 probes per second.
+    good, hung = harness.target(), harness.target()
+    names = [f"o-{number}" for number in range(40)]
+    for name, target in zip(names, [hung] + [good] * 39, strict=True):
+        await harness.register(name)
+        await harness.put(target.check(interval_ms=1_000, deregister_after_ms=2_000), name)
+    await asyncio.sleep(30)
+    assert [harness.record(name).health for name in names] == ["passing"] * 40
+    assert len(good.requests_s) <= 140
+    assert problems() == ["ChecksBehind"]
+
+    hung.delay_s = HANG_S
+    await harness.wait_for_health("critical", "o-0")
+
+    monkeypatch.setattr(pacer, "_ROUND_S", 0.01)
+    await asyncio.sleep(30)
+    assert problems() == []
 
 
 async def test_hang_is_detected_within_interval_plus_timeout(harness: RunnerHarness) -> None:
