@@ -175,6 +175,7 @@ class KubernetesBackend(SingleWrites):
 
     async def follow(self) -> None:
         config = self._config().get(self.location.options.get("context"))
+        assert config is not None  # Without a default, ``get`` raises an error instead.
         self._client = AsyncClient(
             config,
             self._namespace,
