@@ -9,10 +9,11 @@ import pytest
 from tests.interop.dns.programs import Backends, Proxy, dig, haproxy, nginx_with_srv
 from tests.support.clients.consul.programs import PY_CONSUL, python_program
 from tests.support.clients.nacos.programs import Client
-from tests.support.nodes import LocalServerThread, server_config
+from tests.support.nodes import server_config
 from tests.support.ports import free_ports
 from tests.support.waiting import poll_until
 from waypost._base.net.event_loop import new_event_loop
+from waypost._server.app import ServerThread
 from waypost.model import Instance
 
 HOSTS = {"127.0.0.2": "1", "127.0.0.3": "2", "127.0.0.4": "2", "127.0.0.5": "3"}
@@ -23,9 +24,7 @@ class Node:
     """A node at which the services ``web`` and ``shop`` have an instance on each of ``HOSTS``."""
 
     def __init__(self) -> None:
-        self.thread = LocalServerThread(
-            server_config(dns_port=0), loop_factory=new_event_loop
-        ).start()
+        self.thread = ServerThread(server_config(dns_port=0), loop_factory=new_event_loop).start()
         self.addresses = self.thread.server.addresses
         self.places = list(zip(HOSTS, free_ports(len(HOSTS)), strict=True))
         self.versions = {port: HOSTS[host] for host, port in self.places}

@@ -13,7 +13,7 @@ So are the nodes of the interop and system tests, except for the contract tests 
 import weakref
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
-from contextvars import Context, ContextVar, copy_context
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any, Final
 from unittest import mock
@@ -56,15 +56,8 @@ def is_secured() -> bool:
 
 
 def act_for(principal: Principal | None) -> None:
-    """Set the principal of the test's direct calls, for the rest of the test."""
+    """Set the principal of the test's direct calls, for the rest of the current context."""
     principals._BLOCK.set(principals._Block(principal))
-
-
-def context_without_checks() -> Context:
-    """Return a context in which a test can hand its direct calls to another thread's loop."""
-    context = copy_context()
-    context.run(act_for, None)
-    return context
 
 
 def without_principal() -> AbstractContextManager[object]:
@@ -152,6 +145,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "open_registry: the test's nodes require no identity")
     connections.principal_of = _principal_of
     _is_test.set(True)  # The loops of the tests copy this context.
+    act_for(None)  # Nodes do not get this principal, because they start ``without_principal``.
 
 
 @pytest.hookimpl(wrapper=True)  # The fixtures start the nodes.

@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from jwt.algorithms import OKPAlgorithm
 
 import waypost
+from tests.support.access import without_principal
 from tests.support.extensions import enabled_apis
 from tests.support.jwts import sign
 from tests.support.waiting import wait_until
@@ -124,7 +125,8 @@ class Node(Program):
             ServerConfig(node=self.config, host=self.ip, dns_port=8600, apis=self._apis),
             on_fatal=lambda error: self.world.note(f"fails with {error!r}", is_error=True),
         )
-        await server.start()
+        with without_principal():
+            await server.start()
         try:
             yield
         finally:

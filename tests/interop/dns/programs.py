@@ -13,10 +13,10 @@ from typing import Any, Self
 from tests.interop.lifecycle import INSTANCE_IDS, SERVICE
 from tests.support.clients.program import SHUTDOWN_POLL_S, Program
 from tests.support.downloads import conda_environment, installed
-from tests.support.nodes import LocalServerThread
 from tests.support.ports import free_ports
 from waypost._base.net.event_loop import new_event_loop
 from waypost._server.api.dns.settings import DnsSettings
+from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
 from waypost.model import Health, Instance
 
@@ -28,7 +28,7 @@ class Registry:
     """A context manager that runs an in-memory registry with the DNS API."""
 
     def __init__(self, settings: DnsSettings | None = None, *, dns_port: int = 0) -> None:
-        self._thread = LocalServerThread(
+        self._thread = ServerThread(
             ServerConfig(
                 native_port=0, http_port=None, dns_port=dns_port, dns=settings or DnsSettings()
             ),

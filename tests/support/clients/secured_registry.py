@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.nodes import LocalServerThread, server_config
+from tests.support.nodes import server_config
 from tests.support.processes import Cli
 from waypost._base.net.event_loop import new_event_loop
+from waypost._server.app import ServerThread
 from waypost._server.cluster.node_config import NodeConfig
 
 
@@ -19,7 +20,7 @@ class Secured:
         self._data = str(directory / "data")
         node = NodeConfig(data_dir=self._data, must_be_secured=True)
         config = server_config(node, https_port=0, dns_port=0, api_options={"xds_tls_port": 0})
-        self.thread = LocalServerThread(config, loop_factory=new_event_loop).start()
+        self.thread = ServerThread(config, loop_factory=new_event_loop).start()
         self.node = self.thread.server
         self.https, self.ca = self.node.addresses["https"], str(directory / "ca.pem")
         Path(self.ca).write_text(self.operate("ca"))

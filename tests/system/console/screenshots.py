@@ -17,6 +17,7 @@ from typing import Any
 import httpx2
 
 from tests.support import applications
+from tests.support.access import act_for
 from tests.support.browser import chromium, faults_of
 from tests.support.nodes import server_in_thread
 from tests.support.process_cluster import ClusterProcesses
@@ -166,6 +167,7 @@ def main() -> None:
     parser.add_argument("--only", default="", help="a part of the names of the wanted pages")
     parser.add_argument("--docs", action="store_true", help="take the documentation's pictures")
     options = parser.parse_args()
+    act_for(None)
     print(f"Running traffic for about {options.seconds:.0f} seconds.", flush=True)
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))

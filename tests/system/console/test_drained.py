@@ -6,7 +6,6 @@ from functools import partial
 
 from playwright.sync_api import expect
 
-from tests.support.access import context_without_checks
 from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server
 from tests.unit.server.api.test_traffic import described
@@ -47,4 +46,4 @@ def test_drained_instance_shows_zero_only_if_somebody_would_report_a_call() -> N
         assert "hooked: 0 calls, last call reported at" in text
         assert "plain: unknown, nobody reports now, last call reported at" in text
 
-    context_without_checks().run(asyncio.run, run())
+    asyncio.run(run())

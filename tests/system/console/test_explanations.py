@@ -5,7 +5,6 @@ import asyncio
 import pytest
 from playwright.sync_api import expect
 
-from tests.support.access import context_without_checks
 from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server
 from tests.support.routing import rejecting_rule, write_rule
@@ -68,4 +67,4 @@ def test_routes_weights_aborts_and_restarts_are_explained(
             status._print_problems(server.registry.status(), routes)
             assert "and 12 more, which 'waypost describe /orders' lists" in capsys.readouterr().out
 
-    context_without_checks().run(asyncio.run, run())
+    asyncio.run(run())

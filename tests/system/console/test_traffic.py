@@ -8,7 +8,6 @@ from functools import partial
 from playwright.sync_api import Page, Route, expect
 
 import waypost
-from tests.support.access import context_without_checks
 from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server, server_in_thread
 from tests.support.waiting import TIMEOUT_S
@@ -216,7 +215,7 @@ def test_failures_are_explained_and_an_unmeasured_service_is_not_green() -> None
             report(server.features.traffic)
             await asyncio.to_thread(look, f"http://{server.http_address}/")
 
-    context_without_checks().run(asyncio.run, run())
+    asyncio.run(run())
 
 
 def test_service_page_handles_odd_names_and_stale_data(

@@ -12,7 +12,7 @@ from typing import Any
 
 import httpx2
 
-from tests.support import access, clusters
+from tests.support import clusters
 from tests.support.etcd import EtcdServer, abandon_lease, renews_lease
 from tests.support.native_peer import Peer
 from tests.support.waiting import TIMEOUT_S, wait_until
@@ -179,8 +179,7 @@ class ThreadedCluster(Cluster):
 
     def run[T](self, scenario: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the nodes' loop, and return its result."""
-        context = access.context_without_checks()
-        return context.run(asyncio.run_coroutine_threadsafe, scenario, self._loop).result()
+        return asyncio.run_coroutine_threadsafe(scenario, self._loop).result()
 
     def close(self) -> None:
         """Stop the nodes, the loop and etcd."""

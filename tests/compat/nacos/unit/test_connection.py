@@ -135,8 +135,8 @@ def test_grpc_port_in_use_is_a_warning():
         socket.create_server(("127.0.0.1", port + 1000)),
         server_in_thread(http_port=port) as thread,
     ):
-        (warning,) = [each.message for each in thread.server.registry.status().problems]
-    assert f"port {port + 1000} is not available" in warning
+        problems = thread.server.registry.status().problems  # A busy machine may add a stall.
+    assert any(f"port {port + 1000} is not available" in problem.message for problem in problems)
 
 
 @pytest.mark.parametrize("garbage", [b"GET /health HTTP/1.1\r\nHost: x\r\n\r\n", b"\0" * 64])

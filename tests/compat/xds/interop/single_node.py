@@ -10,11 +10,12 @@ from tests.support.clients.xds.programs import (
     python_client,
 )
 from tests.support.clients.xds.providers import Provider
-from tests.support.nodes import LocalServerThread, server_config
+from tests.support.nodes import server_config
 from waypost._base.net.event_loop import new_event_loop
 from waypost._base.protocol.native.commands import Command
 from waypost._base.protocol.reports.traffic import InstanceCounts
 from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._server.app import ServerThread
 from waypost.model import Health, Instance
 
 Make = Callable[[Path, list[str], str], Caller]
@@ -33,7 +34,7 @@ class Node:
 
     def __init__(self) -> None:
         config = server_config(http_port=None)
-        self._thread = LocalServerThread(config, loop_factory=new_event_loop).start()
+        self._thread = ServerThread(config, loop_factory=new_event_loop).start()
         self.xds = [self._thread.server.addresses["xds"]]
         self.providers = {name: Provider(name) for name in "abc"}
 
