@@ -245,7 +245,8 @@ class Unauthenticated(Unavailable):
     """The registry requires a token, or does not recognize the token that was sent.
 
     Set ``$WAYPOST`` to the connection string from ``waypost allow``, or send its token over HTTPS.
-    The Python client keeps its cached data and retries, because its token file may be updated.
+    The Python client retries, because its token file may be updated. Meanwhile, a running client
+    keeps its cached data, and a new one raises this error.
 
     Attributes:
         cluster: The id of the registry, if an up-to-date node has confirmed that it does not admit
@@ -263,8 +264,9 @@ class TokenExpired(Unauthenticated):
     """The token or JWT has expired. It was not revoked.
 
     Log in again with a current JWT, or ask an admin to run ``waypost rotate``. The Python client
-    keeps its cached data, and logs in again as soon as its file has a valid token or JWT. Every
-    HTTP API and xDS send the code in the header ``X-Waypost-Error``.
+    logs in again as soon as its file has a valid token or JWT. Meanwhile, it uses its cached data,
+    unless it has started with an expired token instead of a JWT. Every HTTP API and xDS send the
+    code in the header ``X-Waypost-Error``.
 
     Attributes:
         cluster: Always "", because an expiry is no revocation.

@@ -54,6 +54,8 @@ from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import WaypostError
 
 _Send = Callable[[str, Any], Awaitable[object]]
+ClientCondition = Literal["usual", "distant", "starved"]
+"""A distant client has a round trip of 800 ms. A starved one gets 20 loop iterations a second."""
 FaultKind = Literal["restart", "kill", "power", "pause", "hang", "cut"]
 
 _READY_S: Final = 600.0
@@ -385,6 +387,16 @@ class Deployment:
             link = self.world.network.cut(machines, [n.machine for n in self.nodes], **options)
             yield
             link.repair()
+
+    def slow_down_clients(self, condition: ClientCondition) -> None:
+        """Put all machines without a node far away from the nodes, or make them busy, for good."""
+        numbered = [f"{kind}-{number}" for kind in ("host", "python") for number in range(1, 20)]
+        machines = ["test", "client", *numbered]
+        if condition == "distant":
+            nodes = [node.machine for node in self.nodes]
+            self.world.network.cut(machines, nodes, delay_s=0.4, is_steady=True)
+        elif condition == "starved":
+            self.world.starvation_s = dict.fromkeys(machines, 0.05)
 
     def neighbors(self, programs: Sequence[Program]) -> list[Program]:
         """Return all programs on the machines of some programs."""

@@ -47,6 +47,8 @@ class VirtualWorld:
     Attributes:
         timeline: The faults, operations and log records so far, one line for each.
         errors: The unhandled or logged exceptions of all processes but the main one.
+        starvation_s: For each busy machine, how long a process waits for the CPU before an
+            iteration of its loop, on average.
         digest: A hash of the time of every packet and loop iteration so far.
     """
 
@@ -54,6 +56,7 @@ class VirtualWorld:
         self.seed, self.now_ns, self.digest = seed, _START_NS, 0
         self.timeline: list[str] = []
         self.errors: list[str] = []
+        self.starvation_s: dict[str, float] = {}
         self.network = Network(self)
         self.processes: list[Process] = []
         self._events: list[tuple[int, int, Callable[[], object]]] = []
@@ -266,7 +269,11 @@ class Process(asyncio.SelectorEventLoop):
             self.world.note("".join((f"{context['message']}\n", *trace)), is_error=True)
 
     def _pause_ns(self) -> int:
-        return 1 + int(self.rng.random() * _ITERATION_NS)
+        return 1 + int(self.rng.random() * _ITERATION_NS) + self._starvation_ns()
+
+    def _starvation_ns(self) -> int:
+        mean_s = self.world.starvation_s.get(self.machine.name)
+        return int(self.rng.uniform(0, 2e9 * mean_s)) if mean_s else 0
 
     def _next_work_ns(self) -> float:
         if self._ready or self._stopping or self._selector.select():
@@ -366,7 +373,7 @@ class MainProcess(Process):
         Process._asyncgen_finalizer_hook(running.process or self, agen)
 
     def _pause_ns(self) -> int:
-        return _MAIN_ITERATION_NS
+        return _MAIN_ITERATION_NS + self._starvation_ns()
 
     def _take_turn(self) -> None:
         self._has_turn = True

@@ -681,7 +681,7 @@ class Registry:
 
         A result from the registry is never older than one this client has already seen.
 
-        The last cached result is returned instead if the registry is unreachable or silent for 0.7
+        The last cached result is returned instead if the registry is unreachable or silent for 2
         seconds, or if a node without a quorum has older data than the cache. Setting
         ``consistency`` or ``max_stale`` turns this fallback off.
 
@@ -705,6 +705,7 @@ class Registry:
             Invalid: An argument is invalid.
             Denied: The token may not resolve this service.
             TooStale: The available data is older than ``max_stale``.
+            Unauthenticated: The registry refuses the token, and has never admitted this client.
             Unavailable: The registry is unreachable and no cached result can be used.
         """
         validate_service(service)

@@ -1,4 +1,7 @@
-"""The README's guarantees, on three nodes with a cluster secret, TLS and tokens."""
+"""The README's guarantees, on three nodes with a cluster secret, TLS and tokens.
+
+Each must also hold for clients that are far away, and for those on a busy machine.
+"""
 
 import asyncio
 
@@ -10,7 +13,7 @@ import pytest
 
 import waypost
 from tests.support.waiting import wait_until
-from tests.virtual.deployment import Deployment, advance
+from tests.virtual.deployment import ClientCondition, Deployment, advance
 from tests.virtual.programs import Provider, PythonConsumer
 from waypost._base.protocol.access.identities import Grants
 
@@ -21,9 +24,11 @@ LEASE_S = 10
 ORDERS = Grants(register=("orders",), resolve=("orders",))
 
 
-@pytest.fixture(autouse=True)
-async def _cluster(deployment: Deployment) -> None:
+@pytest.fixture(autouse=True, params=["usual", "distant", "starved"])
+async def condition(deployment: Deployment, request: pytest.FixtureRequest) -> ClientCondition:
     await deployment.start_cluster("abc")
+    deployment.slow_down_clients(request.param)
+    return request.param
 
 
 async def callees(consumer: PythonConsumer) -> set[str]:

@@ -6,14 +6,15 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.virtual.deployment import Deployment, advance
+from tests.virtual.deployment import ClientCondition, Deployment, advance
 from tests.virtual.programs import Program
-from waypost._apps.supervisor.runs import PATIENCE_S, Recorder
+from waypost._apps.supervisor.runs import Recorder
 from waypost._base.protocol.native.applications import ApplicationRecord, RecordedProgram
 from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredWorker
 from waypost._client.admin import read_application, request_configuration, write_application
+from waypost._client.link.registry_silence import SILENCE_S
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 
 pytestmark = pytest.mark.virtual_time
@@ -185,6 +186,25 @@ async def test_crash_loop_is_one_lasting_problem(deployment: Deployment) -> None
     assert not problems(deployment)
 
 
+@pytest.mark.parametrize("condition", ["distant", "starved"])
+@pytest.mark.parametrize("has_frozen_node", [False, True])
+async def test_short_job_is_recorded_however_slowly(
+    deployment: Deployment, condition: ClientCondition, has_frozen_node: bool
+) -> None:
+    await deployment.start_cluster()
+    await declare(deployment)
+    deployment.slow_down_clients(condition)
+    job = Recorded(deployment, "migrate", "client")
+
+    with deployment.paused(*deployment.followers[:has_frozen_node]):
+        for failure in ["exited with code 3", ""] * 3:  # The client begins at a random node.
+            await job.start()
+            await job.end(failure)
+            await advance(2)
+            found = deployment.leader.server.node.problems.current()
+            assert ("JobFailed" in {problem.kind for problem in found}) == bool(failure)
+
+
 @pytest.mark.parametrize("is_connected", [True, False])
 async def test_silent_registry_hardly_delays_the_exit(
     deployment: Deployment, is_connected: bool
@@ -201,4 +221,4 @@ async def test_silent_registry_hardly_delays_the_exit(
             await advance(2)
         await job.end()
 
-    assert job.ending_s == pytest.approx(PATIENCE_S if is_connected else 0, abs=0.05)
+    assert job.ending_s == pytest.approx(SILENCE_S if is_connected else 0, abs=0.05)
