@@ -10,6 +10,7 @@ import errno
 import itertools
 import os
 import socket
+import struct
 from collections import deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -35,6 +36,8 @@ _RTO_MAX_S: Final = 120.0
 _RETRIES: Final = 15
 _SYN_RETRIES: Final = 6
 """The retransmission timeouts and counts are the defaults of Linux."""
+_TCP_INFO: Final = getattr(socket, "TCP_INFO", None)
+"""The option with the kernel's counters, of which only the round-trip time is set."""
 _FIRST_PORT: Final = 32_768
 _ANY: Final = {socket.AF_INET: "0.0.0.0", socket.AF_INET6: "::"}
 
@@ -72,6 +75,7 @@ class LinkFault:
     loss: float
     delay_s: float
     rejects: bool
+    is_steady: bool = False
 
     def covers(self, a: str, b: str) -> bool:
         return (a in self.one and b in self.other) or (b in self.one and a in self.other)
@@ -106,6 +110,7 @@ class Network:
         loss: float | None = None,
         delay_s: float = 0.0,
         rejects: bool = False,
+        is_steady: bool = False,
     ) -> LinkFault:
         """Break or degrade the links between two groups of machines, until ``repair`` is called.
 
@@ -115,9 +120,11 @@ class Network:
             loss: The fraction of the packets that is lost. The default is 1, or 0 with a delay.
             delay_s: The mean delay that is added to the other packets.
             rejects: Whether a firewall responds to a lost TCP packet with a reset.
+            is_steady: Whether the added delay has no jitter.
         """
         loss = float(not delay_s) if loss is None else loss
-        self.faults.append(fault := LinkFault(self, list(one), list(other), loss, delay_s, rejects))
+        fault = LinkFault(self, list(one), list(other), loss, delay_s, rejects, is_steady)
+        self.faults.append(fault)
         self.world.note(str(fault))
         return fault
 
@@ -240,10 +247,16 @@ class Socket:
         self._process.notify(self._fd)
 
     def _delay_s(self, target: Machine | None) -> float:
+        faults = self._network.faults_between(self._machine, target)
+        steady_s = sum(fault.delay_s for fault in faults if fault.is_steady)
+        jittered_s = self._mean_delay_s(target) - steady_s
+        return steady_s + jittered_s * (0.5 + self._rng.expovariate(2))
+
+    def _mean_delay_s(self, target: Machine | None) -> float:
         mean_s = _LOOPBACK_DELAY_S if target is self._machine else _LAN_DELAY_S
         for fault in self._network.faults_between(self._machine, target):
             mean_s += fault.delay_s
-        return mean_s * (0.5 + self._rng.expovariate(2))
+        return mean_s
 
     def _fate(self, target: Machine | None) -> Literal["delivered", "lost", "rejected"]:
         for fault in self._network.faults_between(self._machine, target):
@@ -321,6 +334,12 @@ class TcpSocket(Socket):
         can_read = len(self._received) >= enough or self.has_hung_up or self._backlog
         can_write = self._is_broken or (self._is_connected and self._unread_bytes < _WINDOW_BYTES)
         return (EVENT_READ if can_read else 0) | (EVENT_WRITE if can_write else 0)
+
+    def getsockopt(self, level: int, option: int, size: int = 0) -> Any:
+        if (level, option) == (socket.IPPROTO_TCP, _TCP_INFO):
+            round_trip_us = round(2e6 * self._mean_delay_s(self._target))
+            return struct.pack("=68xI", round_trip_us)[:size]
+        return super().getsockopt(level, option)
 
     def listen(self, _backlog: int = 0) -> None:
         self._backlog = self._backlog or deque()

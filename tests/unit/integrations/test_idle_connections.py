@@ -1,6 +1,7 @@
 """Tests of the limits on the number and the age of idle connections."""
 
 import asyncio
+import socket
 from collections.abc import Iterator
 from itertools import count
 from random import Random
@@ -164,6 +165,28 @@ async def test_only_a_balanced_post_replaces_an_old_connection(
 
 
 @EVERY_CALLER
+@pytest.mark.parametrize(("distance_s", "connections"), [(0, 2), (50, 4)])
+async def test_idle_time_includes_the_round_trip(
+    name: str, distance_s: float, connections: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def round_trip_s(sock: socket.socket) -> float:
+        assert sock.getpeername()[0] == "127.0.0.1"
+        return distance_s
+
+    monkeypatch.setattr(reuse, "round_trip_s", round_trip_s)
+    monkeypatch.setattr(reuse, "FRESH_S", 100)
+    monkeypatch.setattr(reuse, "monotonic", lambda: monotonic() + 60)
+    async with (
+        replicas(count=2) as servers,
+        caller(name, servers.balancer(policy="round_robin")) as call,
+    ):
+        for _ in range(4):
+            await call("POST", URL)
+
+        assert servers.accepted == connections
+
+
+@EVERY_CALLER
 async def test_post_learns_the_keep_alive(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async with (
         replicas(count=2) as servers,
@@ -186,5 +209,5 @@ def test_keep_alive_counts_from_the_end_of_the_body(
     endpoint = Client(1).service.pool.pick()
     endpoint.in_flight, endpoint.ended_s = 1, ended_s
 
-    assert reuse.is_too_old(endpoint, 0, lambda: is_open)
+    assert reuse.is_too_old(endpoint, 0, lambda: is_open, lambda: None)
     assert endpoint.keep_alive_s == learned_s

@@ -59,7 +59,8 @@ from waypost.model import Instance, InstanceId
 # The outcomes that another instance would not improve on, so they are never retried.
 FINAL_OUTCOMES: Final = frozenset(("success", "client_error"))
 
-# The connect timeout if there are other instances. TCP retransmits a lost SYN within this time.
+# How long an instance may be silent while a call connects, if there are other instances. TCP
+# retransmits a lost SYN within this time.
 CONNECT_S: Final = 2.0
 
 # The shortest connect timeout, for a short call. It allows a TLS handshake between regions.

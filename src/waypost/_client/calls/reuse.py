@@ -8,7 +8,8 @@ Idle timeouts (``is_too_old``)
     Servers close a connection that has been idle for a few seconds. Balancing makes that more
     likely, because it spreads the calls over many connections. If a service has several instances,
     a call that cannot be retried therefore avoids connections that have been idle for ``FRESH_S``.
-    The limit rises for an instance that is seen to keep its connections open for longer.
+    The limit rises for an instance that is seen to keep its connections open for longer. A server
+    counts from sending its response until the next request arrives, which adds one round trip.
 
 Closing after a stream (``Reuse``)
     llama.cpp's server closes the connection just after each streamed response, without sending
@@ -22,12 +23,13 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from math import floor
 from time import monotonic
-from typing import Final
+from typing import Any, Final
 
+from waypost._base.net.round_trip import round_trip_s
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.calls import any_loop
 
-_MARGIN_S: Final = 0.25  # The time that is allowed for a round trip.
+_MARGIN_S: Final = 0.25  # The time that is allowed for jitter, and for sending the request.
 
 # How long after a response a connection is safe from the server's keep-alive timeout. gunicorn's 2
 # seconds are the shortest common timeout.
@@ -53,7 +55,12 @@ def is_event_stream(content_type: str) -> bool:
     return content_type.lower().startswith(_EVENT_STREAMS)
 
 
-def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[[], bool]) -> bool:
+def is_too_old(
+    endpoint: TrackedEndpoint,
+    responded_s: float,
+    is_open: Callable[[], bool],
+    get_socket: Callable[[], Any],
+) -> bool:
     """Return True if a connection has been idle for so long that the server may be closing it.
 
     If such a connection is still open, this function also raises ``endpoint.keep_alive_s``. That
@@ -63,15 +70,21 @@ def is_too_old(endpoint: TrackedEndpoint, responded_s: float, is_open: Callable[
         endpoint: The instance, whose ``in_flight`` includes the current call.
         responded_s: The time at which the latest response on the connection began.
         is_open: Returns whether the connection is still open.
+        get_socket: Returns the connection's socket, or None.
     """
     now_s = monotonic()
+    idle_s = now_s - responded_s
+    if idle_s > _MARGIN_S:  # Calls in quick succession are safe anyway, and save the system call.
+        idle_s += round_trip_s(get_socket())
+
     safe_idle_s = max(FRESH_S, endpoint.keep_alive_s - _MARGIN_S)
-    if now_s - responded_s <= safe_idle_s:
+    if idle_s <= safe_idle_s:
         return False
 
     # The server measures the idle time from the end of the connection's last response body. The
     # instance's ``ended_s`` covers only the calls that have ended, so it gives a safe estimate of
-    # that time only if no other call is in flight.
+    # that time only if no other call is in flight. The round trip does not count here, because
+    # the server's close travels as long as its response did.
     is_only_call = endpoint.in_flight == 1
     if is_only_call and is_open():
         _learn_keep_alive(endpoint, idle_s=now_s - max(responded_s, endpoint.ended_s))

@@ -22,8 +22,15 @@ from typing import Any, Final
 from weakref import WeakSet
 
 from waypost._base.net.reusable_tls import BEGIN_FRAME, END_FRAME, HEADER
+from waypost._base.net.round_trip import round_trip_s
 from waypost._base.os.forks import after_fork
-from waypost._base.protocol.access.mutual_tls import ACCEPTED, HTTP1, REUSE_S, SPARE_S, SPARES_MAX
+from waypost._base.protocol.access.mutual_tls import (
+    ACCEPTED,
+    HTTP1,
+    SPARE_S,
+    SPARES_MAX,
+    reuse_limit_s,
+)
 
 _ACCEPTED_LINE: Final = ACCEPTED + b"\n"
 RECORD_BYTES: Final = 16 << 10  # The maximum payload of a TLS record, and therefore of one read.
@@ -201,7 +208,7 @@ class Spares:
             server_name: The name that the inbound proxy must prove.
             way: The address and the options with which ``open_socket`` connects.
             open_socket: Opens a TCP connection if there is no spare.
-            timeout_s: The caller's connect timeout, of which a spare may use half.
+            timeout_s: The caller's connect timeout, which a spare must not use up.
             is_blocking: Whether the sockets block. The coroutine then never suspends, and needs no
                 event loop.
 
@@ -213,9 +220,10 @@ class Spares:
             return None
 
         tls = self._take(key)
-        limit_s = min(REUSE_S, (timeout_s or inf) / 2)
-        if tls is not None and await self._reuse(tls, limit_s, is_blocking=is_blocking):
-            return tls
+        if tls is not None:
+            limit_s = reuse_limit_s(timeout_s or inf, round_trip_s(tls.sock))
+            if await self._reuse(tls, limit_s, is_blocking=is_blocking):
+                return tls
 
         with await open_socket() as plain:  # ``wrap_socket`` takes the descriptor away from it.
             plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -311,7 +319,7 @@ class Spares:
         for tls in self._spares.copy():
             if not self._spares.pop(tls, False):
                 continue
-            is_late = monotonic() - tls.closed_at_s > _SWEEP_S
+            is_late = monotonic() - tls.closed_at_s > _SWEEP_S + round_trip_s(tls.sock)
             if self._is_worth_keeping(tls) and not (is_late and tls.is_receiving):
                 self._put(tls)
             else:

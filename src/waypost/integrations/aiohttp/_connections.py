@@ -89,11 +89,13 @@ class ConnectionState(msgspec.Struct):
         return self.instances.find(self.endpoint.id) is not self.endpoint
 
 
+def _socket_of(protocol: Any) -> Any:
+    return protocol.transport.get_extra_info("socket") if protocol.is_connected() else None
+
+
 def is_open(protocol: Any) -> bool:
     """Check the socket, because an event loop that was blocked has not seen the server close it."""
-    if not protocol.is_connected():
-        return False
-    sock = protocol.transport.get_extra_info("socket")
+    sock = _socket_of(protocol)
     if not sock:
         return False
 
@@ -133,6 +135,9 @@ class Attempt(msgspec.Struct):
     timer: asyncio.Timeout | None = None
 
     has_requested_connection: bool = False
+
+    # The timeouts without the call's `connect_s`, if the instance uses TLS. See `_spares`.
+    tls_timeout: ClientTimeout | None = None
 
     # The state of the connection, once the attempt has one.
     connection_state: ConnectionState | None = None
@@ -205,6 +210,8 @@ class Connector:
         if cached_timeout is not timeout or cached_connect_s != connect_s:
             limited = _with_connect_limit(timeout, connect_s)
             self._timeout_cache = timeout, connect_s, limited
+        if destination.uses_tls:
+            attempt.tls_timeout = _with_connect_limit(timeout, call.settings.attempt_timeout_s)
 
         # Step 3: Give the request the instance's address and TLS settings while it connects.
         own_tls_name = req.server_hostname
@@ -246,7 +253,10 @@ class Connector:
         # A call that cannot be retried avoids a long-idle connection, which the server may be
         # closing.
         if attempt.call.checks_age and is_too_old(
-            attempt.endpoint, state.responded_s, partial(is_open, protocol)
+            attempt.endpoint,
+            state.responded_s,
+            partial(is_open, protocol),
+            partial(_socket_of, protocol),
         ):
             return None
 

@@ -8,12 +8,13 @@ import asyncio
 import ssl
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
+from math import inf
 from typing import Any, Final
 
 import aiohappyeyeballs
 import aiohttp
 
+from waypost._base.net.silence import silence_timeout
 from waypost._client.calls.mutual_tls import MutualTls
 from waypost._client.consumer.spares import RECORD_BYTES, Spares, TlsConnection, frames_of
 
@@ -27,22 +28,52 @@ _WOULD_BLOCK: Final = ssl.SSLWantReadError, ssl.SSLWantWriteError
 
 
 async def create_connection(
-    original: Callable[..., Awaitable[Any]], *arguments: Any, **options: Any
+    original: Callable[..., Awaitable[Any]], make_protocol: Callable[[], Any], **options: Any
 ) -> Any:
-    """Return a transport and its protocol, like the connector's method ``original``."""
-    context = options.get("ssl")
-    if type(context) is not MutualTls or context.spares is None:
-        return await original(*arguments, **options)
+    """Return a transport and its protocol, like the connector's method ``original``.
 
+    aiohttp has one timeout for TCP and TLS together. The short connect timeout of a call begins
+    again when the instance has accepted the connection, but the caller's own timeout does not.
+    """
+    attempt = getattr(options["req"], "waypost_attempt", None)
+    if attempt is None or attempt.tls_timeout is None:
+        return await original(make_protocol, **options)
+
+    limit_s = options["timeout"].sock_connect or inf
+    options["timeout"] = attempt.tls_timeout
+    context = options.get("ssl")
+    async with silence_timeout(limit_s) as silence:
+        if type(context) is MutualTls and context.spares is not None:
+            tls = await _begin_use(context, limit_s, silence.heard, options)
+            if tls is not None:
+                protocol = make_protocol()
+                return UseTransport(tls, context.spares, protocol), protocol
+            silence.heard()  # The inbound proxy has refused the use.
+
+        def begin_handshake() -> Any:
+            silence.heard()
+            return make_protocol()
+
+        return await original(begin_handshake, **options)
+
+
+async def _begin_use(
+    context: MutualTls, limit_s: float, heard: Callable[[], None], options: dict[str, Any]
+) -> TlsConnection | None:
+    """Call ``MutualTls.begin_use``, and raise its errors as aiohttp would."""
     addresses = options["addr_infos"]
     library: Any = aiohappyeyeballs
-    open_socket = partial(library.start_connection, addresses, happy_eyeballs_delay=0.25)
-    timeout_s = options["timeout"].sock_connect or None
+
+    async def open_socket() -> Any:
+        sock = await library.start_connection(addresses, happy_eyeballs_delay=0.25)
+        heard()
+        return sock
+
     key = options["req"].connection_key
     try:
-        async with asyncio.timeout(timeout_s):
-            tls = await context.begin_use(
-                tuple(addresses), open_socket, timeout_s, is_blocking=False
+        async with asyncio.timeout(options["timeout"].sock_connect or None):
+            return await context.begin_use(
+                tuple(addresses), open_socket, limit_s, is_blocking=False
             )
     except ssl.CertificateError as error:
         raise aiohttp.ClientConnectorCertificateError(key, error) from error
@@ -52,12 +83,6 @@ async def create_connection(
         if isinstance(error, TimeoutError) and error.errno is None:
             raise
         raise aiohttp.ClientConnectorError(key, error) from error
-
-    if tls is None:
-        return await original(*arguments, **options)
-    make_protocol = arguments[0]
-    protocol = make_protocol()
-    return UseTransport(tls, context.spares, protocol), protocol
 
 
 class UseTransport(asyncio.Transport):

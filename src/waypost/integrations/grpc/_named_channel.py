@@ -42,6 +42,10 @@ _BASE_OPTIONS: Final = {
     "grpc.max_reconnect_backoff_ms": 1_000,
 }
 
+# gRPC has one timeout for TCP, TLS and the settings of HTTP/2, and does not report their progress.
+# TLS adds up to two round trips to the two of a plaintext connection.
+_TLS_CONNECT_S: Final = 2 * CONNECT_S
+
 
 def has_chosen_proxy(options: Options) -> bool:
     """Return True if the options of a channel name a proxy that the program has chosen."""
@@ -144,7 +148,8 @@ class NamedChannel:
         defaults["grpc.enable_http_proxy"] = int(has_chosen_proxy(self._sub_options))
         if len(self._service().pool.endpoints) > 1:
             # Despite its name, this option is the connect timeout. The default is 20 seconds.
-            defaults["grpc.min_reconnect_backoff_ms"] = int(CONNECT_S * 1_000)
+            connect_s = _TLS_CONNECT_S if to.uses_tls else CONNECT_S
+            defaults["grpc.min_reconnect_backoff_ms"] = int(connect_s * 1_000)
 
         # The user agent tells the server which service and address the call is meant for.
         agent = user_options.get(_USER_AGENT, "")

@@ -81,8 +81,11 @@ class _ExtraInfo:
             endpoint = endpoint_to_check.get()
             if endpoint:
                 # The socket is not readable, so the server has not closed the connection yet.
-                return is_too_old(endpoint, self.responded_s, is_open=lambda: True)
+                return is_too_old(endpoint, self.responded_s, lambda: True, self._socket)
         return value
+
+    def _socket(self) -> Any:
+        return self("socket")
 
 
 class ChunkedResponses:

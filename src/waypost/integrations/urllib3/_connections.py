@@ -95,7 +95,7 @@ class InstanceConnection(_Base):
     def is_connected(self) -> bool:
         """Whether the connection can be reused. The pool checks this before each request."""
         endpoint = current_attempt.get().endpoint_for_age_check
-        if endpoint and is_too_old(endpoint, self._responded_s, self._is_open):
+        if endpoint and is_too_old(endpoint, self._responded_s, self._is_open, lambda: self.sock):
             return False
         if self._was_chunked and self._may_close_after_chunks():
             return False

@@ -144,7 +144,7 @@ async def test_dead_spares_cost_no_call(
     pair: ProxyPair, monkeypatch: pytest.MonkeyPatch, limit_s: float
 ) -> None:
     if limit_s < inf:
-        monkeypatch.setattr(dialer, "REUSE_S", inf)
+        monkeypatch.setattr("waypost._base.protocol.access.mutual_tls.REUSE_S", inf)
     await exchange(pair, 3)
     dead = set(pair.dialer.spares)
     for each in pair.entrance.spares:

@@ -66,7 +66,7 @@ class Caller:
 
 @pytest.fixture
 async def caller(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Caller]:
-    monkeypatch.setattr(module, "REUSE_S", inf)
+    monkeypatch.setattr("waypost._base.protocol.access.mutual_tls.REUSE_S", inf)
     async with proxy_pair(tmp_path) as pair:
         caller = Caller(pair)
         yield caller

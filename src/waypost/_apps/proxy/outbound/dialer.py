@@ -16,15 +16,16 @@ from typing import Final
 from waypost._apps.proxy.errors import ProxyError
 from waypost._base.net.connection import Connection, Connections
 from waypost._base.net.reusable_tls import ReusableTls
+from waypost._base.net.round_trip import round_trip_s
 from waypost._base.net.tls import TlsTransport
 from waypost._base.protocol.access.mutual_tls import (
     ACCEPTED,
     DENIED,
     PROXIED,
-    REUSE_S,
     SILENCE_S,
     SPARE_S,
     SPARES_MAX,
+    reuse_limit_s,
 )
 from waypost._base.protocol.calls.destinations import Destination
 
@@ -33,6 +34,9 @@ _STATUS_BYTES_MAX: Final = 2_048
 
 # How often a failed handshake is repeated, if its first message (the hello) may have been late.
 _LATE_HELLOS_MAX: Final = 2
+
+# Called whenever the instance has completed a step of a new connection.
+Heard = Callable[[], None]
 
 
 class Dialer:
@@ -51,12 +55,13 @@ class Dialer:
         to: Destination,
         make: Callable[[Connections], C],
         limit_s: float,
+        heard: Heard = lambda: None,
         alpn: Sequence[str] = (),
     ) -> C:
         """Return a new connection, whose TLS offers the protocols in ``alpn``.
 
-        ``make`` creates the connection's protocol object. ``limit_s`` is the timeout that the
-        caller applies, of which the try with a spare may use at most half.
+        ``make`` creates the connection's protocol object. ``limit_s`` is how long the caller waits
+        for the next call of ``heard``, which the try with a spare must not use up.
 
         Raises:
             OSError: The connection has failed.
@@ -64,10 +69,11 @@ class Dialer:
         """
         new_connection = partial(make, self._connections)
         if to.mutual_tls is not None:
-            reused = await self._reuse(to, new_connection, min(REUSE_S, limit_s / 2))
-            return reused or await self._dial_inbound_proxy(to, new_connection)
+            reused = await self._reuse(to, new_connection, limit_s)
+            return reused or await self._dial_inbound_proxy(to, new_connection, heard)
         if not to.uses_tls:
             _, connection = await self._loop.create_connection(new_connection, to.host, to.port)
+            heard()
             return connection
 
         context = self._tls_context()
@@ -75,7 +81,7 @@ class Dialer:
         context.set_alpn_protocols(alpn)  # The transport copies them before another task runs.
         # Use Waypost's own TLS transport. That of uvloop 0.24 loses data if the server closes while
         # reading is paused.
-        tls = await self._shake_hands(TlsTransport(context, to.name), to)
+        tls = await self._shake_hands(TlsTransport(context, to.name), to, heard)
         connection = new_connection()
         tls.start(connection)
         return connection
@@ -86,13 +92,15 @@ class Dialer:
             if (spare.to.host, spare.to.port) not in but:
                 spare.close()
 
-    async def _shake_hands(self, tls: TlsTransport, to: Destination) -> TlsTransport:
+    async def _shake_hands(self, tls: TlsTransport, to: Destination, heard: Heard) -> TlsTransport:
         """Connect and complete the TLS handshake. Clean up if either step fails."""
         with ExitStack() as on_error:
             on_error.callback(tls.handshake.cancel)
             await self._loop.create_connection(lambda: tls, to.host, to.port)
             on_error.callback(tls.abort)
+            heard()
             await tls.handshake
+            heard()
             on_error.pop_all()
         return tls
 
@@ -109,7 +117,8 @@ class Dialer:
             status = _StatusReader(new_connection)
             spare.reuse(status)
             # A spare that stays silent for too long counts as a lost connection.
-            timer = self._loop.call_later(limit_s, status.connection_lost, TimeoutError())
+            wait_s = reuse_limit_s(limit_s, round_trip_s(spare.transport.get_extra_info("socket")))
+            timer = self._loop.call_later(wait_s, status.connection_lost, TimeoutError())
             try:
                 return await status.accepted
             except ConnectionRefusedError:  # The spare works, but the program does not.
@@ -133,6 +142,7 @@ class Dialer:
         self,
         to: Destination,
         new_connection: Callable[[], C],
+        heard: Heard,
         retries_left: int = _LATE_HELLOS_MAX,
     ) -> C:
         """Open a new connection to an inbound proxy, and wait for its status line."""
@@ -140,13 +150,13 @@ class Dialer:
         began_s = self._loop.time()
         tls = TlsTransport(context, to.mutual_tls.server_name, is_mutual=True)
         try:
-            await self._shake_hands(tls, to)
+            await self._shake_hands(tls, to, heard)
         except ssl.SSLError, ConnectionResetError:
             # The inbound proxy takes a caller that is silent for ``SILENCE_S`` for a plaintext one,
             # and passes on the greeting of a server such as MySQL. That breaks the handshake, so
             # try again if the hello may have been that late.
             if retries_left and self._loop.time() - began_s >= SILENCE_S:
-                return await self._dial_inbound_proxy(to, new_connection, retries_left - 1)
+                return await self._dial_inbound_proxy(to, new_connection, heard, retries_left - 1)
             raise
 
         try:

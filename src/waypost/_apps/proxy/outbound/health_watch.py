@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from waypost._apps.proxy.errors import ProxyError
 from waypost._apps.proxy.forward import TARGET, Forwarder
+from waypost._apps.proxy.outbound.dialer import Heard
 from waypost._apps.proxy.outbound.port import LocalPort
 from waypost._base.net.http import grpc
 from waypost._base.net.http.stream import (
@@ -26,6 +27,7 @@ from waypost._base.net.http.stream import (
     StreamError,
     index_of,
 )
+from waypost._base.net.silence import silence_timeout
 from waypost._base.os.rng import random
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.calls.call import CONNECT_S
@@ -142,8 +144,8 @@ async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Health:
     shuffled = sorted(route.service.pool.serving, key=lambda _: random())
     for endpoint in shuffled[:_ASKED_MAX]:
         try:
-            async with asyncio.timeout(CONNECT_S):
-                response = await _ask(port, route, endpoint, forwarder)
+            async with silence_timeout(CONNECT_S) as silence:
+                response = await _ask(port, route, endpoint, forwarder, silence.heard)
                 if response is not None:
                     health = response
         except TimeoutError:  # A direct caller also keeps using an instance that is only busy.
@@ -159,7 +161,7 @@ async def _poll(port: LocalPort, route: Route, forwarder: Forwarder) -> _Health:
 
 
 async def _ask(
-    port: LocalPort, route: Route, endpoint: TrackedEndpoint, forwarder: Forwarder
+    port: LocalPort, route: Route, endpoint: TrackedEndpoint, forwarder: Forwarder, heard: Heard
 ) -> _Health | None:
     """Send the caller's request to one instance, and return its health, or None if unknown."""
     service = route.service
@@ -174,7 +176,8 @@ async def _ask(
     if pool.needs_name or server_name:
         request.authority = pool.authority
 
-    connection = await pool.acquire(endpoint, checks_age=False, limit_s=CONNECT_S)
+    connection = await pool.acquire(endpoint, checks_age=False, limit_s=CONNECT_S, heard=heard)
+    heard()
     stream = connection.open_stream()
     first = _FirstMessage()
     stream.receiver = first

@@ -5,12 +5,13 @@ A call first tries ``take``, which never waits. If that returns None, it awaits 
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import Callable, Coroutine
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final, Protocol
 
-from waypost._apps.proxy.outbound.dialer import Dialer
+from waypost._apps.proxy.outbound.dialer import Dialer, Heard
 from waypost._base.net.connection import Connections
 from waypost._base.net.host_names import is_ip_address
 from waypost._base.net.http.h1_client import Http1Client
@@ -62,12 +63,12 @@ class Pool(ABC):
 
     @abstractmethod
     async def acquire(
-        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
+        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float, heard: Heard
     ) -> ClientConnection:
         """Return an open or a new connection, or raise ``OSError``.
 
-        ``limit_s`` is how long the call will wait for the connection. The call enforces that limit
-        itself, and ``Dialer.dial`` only uses it to divide the time between its steps.
+        ``limit_s`` is how long the call will wait for the next call of ``heard``. The call enforces
+        that limit itself, and ``Dialer.dial`` only uses it to divide the time between its steps.
         """
 
     @abstractmethod
@@ -101,7 +102,9 @@ class Http1Pool(Pool):
         """
         while self.idle:
             connection, _ = self.idle.popitem()
-            if checks_age and is_too_old(endpoint, connection.received_s, is_open=_is_open):
+            if checks_age and is_too_old(
+                endpoint, connection.received_s, _is_open, connection.socket
+            ):
                 connection.close()  # Rule 1
                 continue
 
@@ -119,12 +122,14 @@ class Http1Pool(Pool):
         return None
 
     async def acquire(
-        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
+        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float, heard: Heard
     ) -> PooledConnection:
         while connection := self.take(endpoint, checks_age, can_wait=True):
             if await connection.stays_open():
                 return connection
-        return await self._dialer.dial(self.to, partial(PooledConnection, pool=self), limit_s)
+        return await self._dialer.dial(
+            self.to, partial(PooledConnection, pool=self), limit_s, heard
+        )
 
     def close(self) -> None:
         while self.idle:
@@ -149,6 +154,9 @@ class PooledConnection(Http1Client):
     @property
     def is_usable(self) -> bool:
         return not self.transport.is_closing()
+
+    def socket(self) -> Any:
+        return self.transport.get_extra_info("socket")
 
     async def stays_open(self) -> bool:
         """Return True unless the instance closes the connection after its previous response.
@@ -213,7 +221,7 @@ class Http2Pool(Pool):
         return None
 
     async def acquire(
-        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float
+        self, endpoint: TrackedEndpoint, checks_age: bool, limit_s: float, heard: Heard
     ) -> Http2Client:
         """Return a connection with room for a stream. Concurrent calls share a new connection.
 
@@ -221,30 +229,33 @@ class Http2Pool(Pool):
         """
         while (connection := self.take(endpoint, checks_age)) is None:
             if self._opening is None or not self._opening.accepts_calls:
-                task = asyncio.create_task(self._open(limit_s))
-                self._opening = _Opening(task, expected_streams=self._streams_max)
+                self._opening = _Opening(
+                    partial(self._open, limit_s), expected_streams=self._streams_max
+                )
 
-            opened = await self._opening.wait()
+            opened = await self._opening.wait(heard)
             if not opened.is_usable:
                 # The instance has already retired the connection. Instead of opening one after
                 # another, let it refuse the stream, so that the call decides whether to try again.
                 return opened
         return connection
 
-    async def _open(self, limit_s: float) -> Http2Client:
+    async def _open(self, limit_s: float, heard: Heard) -> Http2Client:
         """Add a new connection to the pool, and forget those that are no longer usable."""
-        connection = await self._connect(limit_s)
+        connection = await self._connect(limit_s, heard)
         self._connections = [other for other in self._connections if other.is_usable]
         self._connections.append(connection)
         self._streams_max = connection.streams_max
         return connection
 
-    async def _connect(self, limit_s: float = _OPENING_S) -> Http2Client:
+    async def _connect(
+        self, limit_s: float = _OPENING_S, heard: Heard = lambda: None
+    ) -> Http2Client:
         """Open a connection within ``_OPENING_S``. ``limit_s`` is only a hint for the dialer."""
         scheme = b"https" if self.to.has_own_tls else b"http"
         make = partial(Http2Client, scheme=scheme, unused_s=UNUSED_S, connect_again=self._connect)
         async with asyncio.timeout(_OPENING_S):
-            connection = await self._dialer.dial(self.to, make, limit_s, ("h2",))
+            connection = await self._dialer.dial(self.to, make, limit_s, heard, ("h2",))
             try:
                 # The kernel of a frozen instance accepts connections, but sends no settings.
                 await connection.ready
@@ -261,19 +272,29 @@ class Http2Pool(Pool):
 class _Opening:
     """A connection that is being opened, and for which several calls may wait."""
 
-    def __init__(self, task: asyncio.Task[Http2Client], expected_streams: float) -> None:
+    def __init__(
+        self,
+        open_connection: Callable[[Heard], Coroutine[Any, Any, Http2Client]],
+        expected_streams: float,
+    ) -> None:
         """Accept one waiting call for each stream that the connection is expected to allow."""
-        self._task = task
         self._places_left = expected_streams
-        task.add_done_callback(_retrieve_error)
+        self._listeners: list[Heard] = []
+        self._task = asyncio.create_task(open_connection(self._heard))
+        self._task.add_done_callback(_retrieve_error)
+
+    def _heard(self) -> None:
+        for heard in self._listeners:
+            heard()
 
     @property
     def accepts_calls(self) -> bool:
         """Whether a further call should wait for this connection, instead of opening another."""
         return not self._task.done() and self._places_left != 0
 
-    async def wait(self) -> Http2Client:
+    async def wait(self, heard: Heard) -> Http2Client:
         self._places_left -= 1
+        self._listeners.append(heard)
         await asyncio.wait((self._task,))  # Canceling this call must not cancel the shared task.
         return self._task.result()
 

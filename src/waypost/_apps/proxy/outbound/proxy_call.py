@@ -5,7 +5,9 @@ from collections.abc import Awaitable, Callable
 from math import inf
 
 from waypost._apps.proxy.errors import ProxyError, connect_error
+from waypost._apps.proxy.outbound.dialer import Heard
 from waypost._apps.proxy.outbound.port import LocalPort
+from waypost._base.net.silence import silence_timeout
 from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.balance.outcome import Outcome
 from waypost._client.calls.call import BalancedCall
@@ -17,18 +19,19 @@ class ProxyCall[Response](BalancedCall[Response]):
     port: LocalPort
 
     async def connect[Connection](
-        self, to: Destination, dial: Callable[[float], Awaitable[Connection]]
+        self, to: Destination, dial: Callable[[float, Heard], Awaitable[Connection]]
     ) -> Connection:
         """Open the connection of the current attempt, or raise ``ProxyError``.
 
-        ``dial`` opens the connection. Its argument is the timeout in seconds.
+        ``dial`` opens the connection. It gets ``limit_s`` and ``heard``, as ``Dialer.dial`` does.
         """
         limit_s = min(self.connect_s, self.limit_s)
         try:
             if limit_s == inf:
-                return await dial(limit_s)
-            async with asyncio.timeout(limit_s):
-                return await dial(limit_s)
+                return await dial(limit_s, lambda: None)
+            attempt_s = None if self.limit_s == inf else self.limit_s
+            async with asyncio.timeout(attempt_s), silence_timeout(limit_s) as silence:
+                return await dial(limit_s, silence.heard)
         except OSError as error:
             raise connect_error(error, to) from error
 

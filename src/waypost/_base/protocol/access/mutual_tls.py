@@ -47,6 +47,9 @@ SPARES_MAX: Final = 128
 # for a handshake.
 REUSE_S: Final = 0.5
 
+# The same limit for a distant inbound proxy, in round trips. The status line needs one.
+_REUSE_ROUND_TRIPS: Final = 1.25
+
 NO_STAMP: Final = "0"  # The stamp of an identity that is not in the catalog, and so has no grant.
 
 # The advice in the error for a failed handshake.
@@ -234,3 +237,9 @@ def has_mutual_tls(instance: Instance) -> bool:
     """Return True if an inbound proxy with this registry's certificates serves an instance."""
     # ``SITE_KEY`` marks an instance from another site, which has its own registry.
     return MTLS_KEY in instance.meta and SITE_KEY not in instance.meta
+
+
+def reuse_limit_s(connect_timeout_s: float, round_trip_s: float) -> float:
+    """Return how long a caller waits for the status line of a spare before it connects again."""
+    nearby_s = min(REUSE_S, connect_timeout_s / 2)
+    return max(nearby_s, _REUSE_ROUND_TRIPS * round_trip_s)
