@@ -18,7 +18,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Container, Sequence
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, Final, Literal
+from typing import Final, Literal
 from weakref import WeakKeyDictionary
 
 from waypost._base.net.name_caches import name_cache
@@ -311,12 +311,12 @@ async def try_each[T](addresses: Sequence[str], connect: Callable[[str], Awaitab
 
 
 async def connect_to_any(
-    protocol: asyncio.BaseProtocol, addresses: Sequence[str], port: int, **tls: Any
+    protocol: asyncio.BaseProtocol, addresses: Sequence[str], port: int
 ) -> asyncio.Transport:
     """Connect ``protocol`` to the first address that accepts, and return the transport."""
     loop = asyncio.get_running_loop()
     transport, _ = await try_each(
-        addresses, lambda address: loop.create_connection(lambda: protocol, address, port, **tls)
+        addresses, lambda address: loop.create_connection(lambda: protocol, address, port)
     )
     return transport
 

@@ -15,6 +15,7 @@ import msgspec
 
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.host_names import server_names, try_each
+from waypost._base.net.silence import silence_timeout
 from waypost._base.net.tls import verifying_context
 from waypost._base.protocol.access.addresses import Address, parse_addresses
 from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
@@ -28,11 +29,11 @@ from waypost._cli.doctor.findings import Finding, State
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost.errors import Unauthenticated, WaypostError
 
-# The timeout for querying a cluster member. The timeout is short so that an unreachable member does
-# not hold up the report.
+# How long a member may be silent in each step of a query. It is short so that an unreachable member
+# does not hold up the report.
 TIMEOUT_S: Final = 2.0
 
-# The longest round-trip time to a member that is still rated "good". The value is a third of the
+# The longest round trip between members that is still rated "good". The value is a third of the
 # election timeout. With a higher latency, heartbeats may arrive too late to prevent an election.
 SLOW_MS: Final = 50.0
 
@@ -82,7 +83,7 @@ async def check_members(
     )
 
     findings = [
-        *map(_judge_one, seen),
+        *(_judge_one(node, seen) for node in seen),
         *_security_findings(seen),
         *judge_together(seen),
         *_check_coverage(seen),
@@ -141,11 +142,10 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         return Seen(name, str(address), unready_reason=error.message)
 
     try:
-        async with asyncio.timeout(TIMEOUT_S):
-            began = time.perf_counter()
-            status = wire.decode_status(await connection.request(wire.STATUS))
-            ms = (time.perf_counter() - began) * 1000
-            security = await _check_security(connection, status, registry)
+        began = time.perf_counter()
+        status = wire.decode_status(await _request(connection, wire.STATUS))
+        ms = (time.perf_counter() - began) * 1000
+        security = await _check_security(connection, status, registry)
         cluster = await _member_list(connection)
     except TimeoutError:
         return Seen(
@@ -166,12 +166,16 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
     )
 
 
+async def _request(connection: NodeConnection, kind: int, body: bytes = b"") -> bytes:
+    async with silence_timeout(TIMEOUT_S):
+        return await connection.request(kind, body)
+
+
 async def _member_list(connection: NodeConnection) -> ClusterState | None:
     """Return the cluster's state, or None if the node has no peers or does not reveal them."""
     with contextlib.suppress(TimeoutError, WaypostError):
-        async with asyncio.timeout(TIMEOUT_S):
-            body = await connection.request(wire.CLUSTER, wire.encode(ClusterRequest("status")))
-            return admin_wire.decode_cluster_state(body)
+        body = await _request(connection, wire.CLUSTER, wire.encode(ClusterRequest("status")))
+        return admin_wire.decode_cluster_state(body)
     return None
 
 
@@ -192,7 +196,7 @@ async def _check_security(
         findings.append(Finding("token", "good", "The token is valid."))
 
     if status.https_port:
-        own_ca = wire.decode_bytes(await connection.request(wire.CERTIFICATE)).decode()
+        own_ca = wire.decode_bytes(await _request(connection, wire.CERTIFICATE)).decode()
         tls = verifying_context(ca_text=None if status.has_users_certificate else own_ca)
         # Skip the host name check for a user-supplied certificate, which may be issued for a
         # different name than the address that we connect to.
@@ -220,27 +224,41 @@ def judge_clock(name: str, ahead_s: float) -> Finding:
 async def _check_https(host: str, status: NodeStatus, tls: ssl.SSLContext) -> Finding:
     """Check that a member's HTTPS port is reachable, and that ``tls`` accepts its certificate."""
     check = f"certificate of {status.node}"
+
+    async def connect(ip: str) -> asyncio.StreamWriter:
+        async with silence_timeout(TIMEOUT_S) as silence:
+            _, writer = await asyncio.open_connection(ip, status.https_port)
+            silence.heard()
+            await writer.start_tls(tls, server_hostname=host)
+        return writer
+
     try:
-        _, writer = await try_each(
-            await server_names().resolve(host),
-            lambda ip: asyncio.open_connection(
-                ip, status.https_port, ssl=tls, server_hostname=host
-            ),
-        )
+        writer = await try_each(await server_names().resolve(host), connect)
     except ssl.SSLCertVerificationError as error:
         remedy = "Check the system clocks, --public-name, and the certificate in --tls-cert."
         return Finding(check, "bad", error.verify_message, remedy)
     except OSError as error:
-        return Finding(
-            check, "bad", str(error), f"Make sure that port {status.https_port} is reachable."
-        )
+        why = str(error) or f"The port did not respond within {TIMEOUT_S:g} s."
+        return Finding(check, "bad", why, f"Make sure that port {status.https_port} is reachable.")
 
     valid_until = writer.get_extra_info("peercert")["notAfter"]
     writer.transport.abort()
     return Finding(check, "good", f"The certificate is valid until {valid_until}.")
 
 
-def _judge_one(seen: Seen) -> Finding:
+def _is_far_from_other_voters(member: Seen, everyone: Sequence[Seen]) -> bool:
+    """Return True if the response times prove a latency that can cause elections.
+
+    They are measured from this machine, so they prove that only if it is close to another voter.
+    """
+    voters = [node for node in everyone if node.status and node.status.role != "learner"]
+    if member not in voters:
+        return False
+    nearest_ms = min(node.ms for node in voters)
+    return nearest_ms <= SLOW_MS and member.ms - nearest_ms > SLOW_MS
+
+
+def _judge_one(seen: Seen, everyone: Sequence[Seen]) -> Finding:
     """Rate a member by whether it responded, and how fast."""
     name = f"member {seen.name}"
     status = seen.status
@@ -256,7 +274,7 @@ def _judge_one(seen: Seen) -> Finding:
         f"response time {seen.ms:.1f} ms"
     )
 
-    if seen.ms > SLOW_MS:
+    if _is_far_from_other_voters(seen, everyone):
         remedy = (
             "Keep the latency between members below 50 ms. A member starts an election after 150 "
             "ms without a message from the leader."

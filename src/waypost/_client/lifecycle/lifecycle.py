@@ -34,7 +34,7 @@ from waypost.errors import Invalid, WaypostError
 
 log = SafeLogger("waypost.integrations")
 
-# How long a stop waits for the registry to respond, so that an outage barely delays it.
+# How long a stop waits for a registration in progress, so that an outage barely delays it.
 RESPONSE_TIMEOUT_S: Final = 1.5
 # How often a stop counts the requests in flight. A longer interval would prolong a restart.
 _STOP_LOOK_S: Final = 0.05
@@ -72,7 +72,7 @@ async def _stop_new_calls(
 ) -> bool:
     """Drain the instance in the registry. Return True if it is known to be its service's last."""
     try:
-        async with asyncio.timeout(RESPONSE_TIMEOUT_S):  # Give up early during an outage.
+        async with core.channel.unless_silent():  # Give up early during an outage.
             await Registry(core).status()
         drained = await drain_to_stop(registration, confirm_s)
     except (TimeoutError, WaypostError) as error:

@@ -39,7 +39,7 @@ from waypost._compat.agent.forwarding import (
     unreachable,
     without_parameters,
 )
-from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups, NodeSnapshot
+from waypost._compat.agent.lookups import Lookups, NodeSnapshot
 from waypost._compat.agent.session import AgentSession
 from waypost._compat.agent.tunnels import (
     BACKGROUND,
@@ -339,7 +339,7 @@ class ConsulReads:
             return await self._lookups.fetch_with_short_timeout(key, fetch)
 
         longest_wait_s = left_s * (1 + 1 / JITTER)  # The node adds jitter to the wait.
-        async with asyncio.timeout(longest_wait_s + STALE_AFTER_S):
+        async with asyncio.timeout(longest_wait_s + self._lookups.stale_after_s):
             return await fetch()
 
     async def _fetch(

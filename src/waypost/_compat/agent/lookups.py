@@ -2,7 +2,8 @@
 
 The Consul API, DNS and xDS share these rules:
 
-- A node gets ``STALE_AFTER_S`` to respond if the cache can serve the request.
+- If the cache can serve a request, the node gets ``STALE_AFTER_S`` to respond, plus the time that
+  the request spends on the network.
 - During an outage and shortly after it, a worse response does not replace a cached lookup.
 - The cache is emptied if the registry has revoked the access of the agent itself. Any other failed
   login of the agent counts as an outage.
@@ -27,6 +28,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._base.net.silence import SilenceTimer
 from waypost._base.protocol.access.identities import sha256_of
 from waypost._base.protocol.native.change_counters import stamp_of
 from waypost._compat.agent.cache import DEFAULT_TOKEN_KEY, Cache, Entry, Key
@@ -37,6 +39,9 @@ from waypost.errors import WaypostError
 
 # How long to wait for the node if a cached response exists. Some clients give up after 1 s.
 STALE_AFTER_S: Final = 0.5
+
+# The round trips of a request that needs a new tunnel: TCP, TLS, the first frame and the request.
+_ROUND_TRIPS: Final = 4
 
 # The timeout of a request that no client waits for. It need not be shorter, because the agent fails
 # over from a node that hangs before this time.
@@ -151,10 +156,16 @@ class Lookups:
         has_just_recovered = recovered_at_s > time.monotonic() - SETTLE_S
         return has_just_recovered and entry.fetched_s < recovered_at_s
 
+    @property
+    def stale_after_s(self) -> float:
+        """How long to wait for the node, at its present distance, if a cached response exists."""
+        tunnels = self._session.connections.tunnels
+        return STALE_AFTER_S + (0 if tunnels is None else _ROUND_TRIPS * tunnels.round_trip_s)
+
     async def fetch_with_short_timeout[T](
         self, key: Key, fetch: Callable[[], Coroutine[Any, Any, T]]
     ) -> T:
-        """Return the result of ``fetch``, or raise ``TimeoutError`` after ``STALE_AFTER_S``.
+        """Return the result of ``fetch``, or raise ``TimeoutError`` after ``stale_after_s``.
 
         One late request per entry continues, so that a slow node still updates the cache. No other
         request for that entry is sent meanwhile.
@@ -163,13 +174,18 @@ class Lookups:
             raise TimeoutError
 
         task = asyncio.get_running_loop().create_task(fetch())
+        has_ended = asyncio.Event()
+        task.add_done_callback(lambda _: has_ended.set())
+        timer = SilenceTimer(self.stale_after_s, has_ended.set)
         try:
-            await asyncio.wait([task], timeout=STALE_AFTER_S)
+            await has_ended.wait()
             if not task.done():
                 raise TimeoutError
         except BaseException:
             self._leave_running(key, task)
             raise
+        finally:
+            timer.cancel()
         return task.result()
 
     def _leave_running(self, key: Key, task: asyncio.Task[Any]) -> None:

@@ -21,6 +21,8 @@ from waypost._base.net.http.h1_parsers import ResponseReader
 from waypost._base.net.http.stream import Request as RequestHead
 from waypost._base.net.http.stream import index_of, without
 from waypost._base.net.ip import is_loopback
+from waypost._base.net.round_trip import round_trip_s
+from waypost._base.net.silence import silence_timeout
 from waypost._base.protocol.access.addresses import Address
 from waypost._base.protocol.access.credentials import TOKEN_PREFIX
 from waypost._base.protocol.native import agent_wire, wire
@@ -131,6 +133,7 @@ class Tunnels:
         self._opening = Slots(SharedLimit(OPENING_MAX))
         self._received = SharedLimit(per_tenant=RECEIVED_BYTES_MAX)
         self._is_closed = False
+        self.round_trip_s = 0.0  # The network's round-trip time at the latest response.
 
     async def send(self, request: Request, token: str, account: str) -> BufferedResponse:
         """Send an account's request with a token, and return the response.
@@ -153,6 +156,7 @@ class Tunnels:
         tunnel.account = account
         try:
             response = await tunnel.send(request, token)
+            self.round_trip_s = tunnel.round_trip_s() or self.round_trip_s
             await pause(Priority.INPUT)  # One commit can end thousands of requests.
         except Overloaded as error:
             # The tunnel has dropped the response, because the tenant is receiving too much at once.
@@ -225,7 +229,7 @@ class Tunnels:
 
     async def _connect(self, tunnel: _Tunnel, api: _Api) -> None:
         try:
-            async with asyncio.timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR):
+            async with silence_timeout(CONNECT_TIMEOUT_S * TLS_TIMEOUT_FACTOR) as silence:
                 addresses = await server_names().resolve(self._address.host)
                 tunnel.hello = msgspec.structs.replace(self._hello(), api=api)
                 has_token = bool(tunnel.hello.token)
@@ -233,8 +237,14 @@ class Tunnels:
                     bool(self._fingerprint) or has_token or all(map(is_loopback, addresses))
                 )
                 await connect_to_node(
-                    tunnel, addresses, self._address.port, self._fingerprint, has_token=has_token
+                    tunnel,
+                    addresses,
+                    self._address.port,
+                    self._fingerprint,
+                    silence.heard,
+                    has_token=has_token,
                 )
+                silence.heard()
                 await tunnel.exchange(encode_frame(wire.AGENT_TUNNEL, 1, wire.encode(tunnel.hello)))
         except (OSError, WaypostError) as error:
             why = str(error) or "no response"
@@ -264,6 +274,10 @@ class _Tunnel(asyncio.Protocol):
     @property
     def is_open(self) -> bool:
         return self._transport is not None and not self._transport.is_closing()
+
+    def round_trip_s(self) -> float:
+        transport = self._transport
+        return 0.0 if transport is None else round_trip_s(transport.get_extra_info("socket"))
 
     def would_expose(self, token: str) -> bool:
         """Return True if a client's Waypost token would reach another machine in plaintext.

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple, cast
 import msgspec
 
 from waypost._base.decoding import UNDECODABLE
-from waypost._base.net.host_names import connect_to_any, server_names
-from waypost._base.net.host_port import split_host_port
+from waypost._base.net.host_names import server_names
+from waypost._base.net.silence import silence_timeout
 from waypost._base.os.rng import random
 from waypost._base.protocol.access.addresses import Address
 from waypost._base.protocol.native import wire
@@ -50,12 +50,12 @@ from waypost._server.transport.peer_frames import (
     BootstrapResponse,
     Invited,
 )
+from waypost._server.transport.peer_link import connect_to_peer
 from waypost._server.transport.port import NativePort
 from waypost.errors import ProtocolViolation, Unavailable, WaypostError, with_cause
 from waypost.model._limits import REQUEST_BYTES_MAX
 
-# The timeout for one bootstrap request, excluding the name lookup. The request takes three round
-# trips with TLS, and the peer may be busy starting up.
+# How long a peer may be silent in each step of a bootstrap request. It may be busy starting up.
 REQUEST_TIMEOUT_S: Final = 3.0
 
 # The timeout for redeeming an invite, which waits for a commit that slow disks may delay.
@@ -374,13 +374,13 @@ async def send_request(
     address: str, request_frame: bytes, keys: NodeKeys
 ) -> tuple[BootstrapResponse, bytes]:
     """Send a bootstrap request, and return the response and the peer's authenticated key."""
-    host, port = split_host_port(address)
     with contextlib.closing(_SingleRequestConnection()) as connection:
-        addresses = await server_names().resolve(host)
-        async with asyncio.timeout(REQUEST_TIMEOUT_S):
-            transport = await connect_to_any(connection, addresses, port, **keys.tls.dial_arguments)
-            credentials = peer_credentials(transport)
-            require_secret(credentials, keys.fingerprint)
+        tls = keys.tls.dial_arguments
+        transport = await connect_to_peer(connection, address, tls, REQUEST_TIMEOUT_S)
+        credentials = peer_credentials(transport)
+        require_secret(credentials, keys.fingerprint)
+
+        async with silence_timeout(REQUEST_TIMEOUT_S):
             decode = peer_frames.decode_bootstrap_response
             return await connection.send_request(request_frame, decode), credentials.key
 

@@ -62,9 +62,15 @@ CallHandler = Callable[[int, bytes], Awaitable[bytes]]
 
 
 class PeerCalls:
-    def __init__(self, send: Send, name_of: Callable[[int], str]) -> None:
+    def __init__(
+        self,
+        send: Send,
+        name_of: Callable[[int], str],
+        round_trip_of: Callable[[int], float] = lambda _: 0.0,
+    ) -> None:
         self._send = send
         self._name_of = name_of
+        self._round_trip_of = round_trip_of
         self._handlers: dict[str, CallHandler] = {}
 
         # The called node's id and the awaited response of each outgoing call, by request id.
@@ -80,6 +86,7 @@ class PeerCalls:
     async def call(
         self, nid: int, method: str, body: bytes, within_s: float = RESPONSE_TIMEOUT_S
     ) -> bytes:
+        """Return a peer's response. ``within_s`` does not include the time on the network."""
         self._last_request_id += 1
         request_id = self._last_request_id
         future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -90,7 +97,7 @@ class PeerCalls:
                 raise Unavailable(
                     f"Node {self._name_of(nid)} is unreachable. Try again in a moment."
                 )
-            async with asyncio.timeout(within_s):
+            async with asyncio.timeout(within_s + self._round_trip_of(nid)):
                 return await future
         except TimeoutError:
             raise Unavailable(

@@ -75,7 +75,7 @@ class Cluster:
 
         clock = node.clock
         self.peers = Peers(me, self, clock=clock, random=random, keys=node.keys)
-        self.calls = PeerCalls(self.peers.send, self.name_of)
+        self.calls = PeerCalls(self.peers.send, self.name_of, self.peers.round_trip_s)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self._health = PeerHealth(node, engine, self.peers, self.calls, self._reconnect)
         self._client_counts = ClientCounts(me, node, engine, self.peers)

@@ -18,8 +18,6 @@ from typing import Any, Final
 
 import msgspec
 
-from waypost._base.net.host_names import connect_to_any, server_names
-from waypost._base.net.host_port import split_host_port
 from waypost._base.protocol.native.frames import encode_frame
 from waypost._base.protocol.problems import NodeProblem
 from waypost._consensus.storage.disk import Disk
@@ -29,7 +27,7 @@ from waypost._server.pki.node_keys import NodeKeys, peer_credentials
 from waypost._server.registry.node import Node
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import CLAIM, Claim
-from waypost._server.transport.peer_link import CONNECT_S
+from waypost._server.transport.peer_link import CONNECT_S, connect_to_peer
 from waypost._server.transport.port import NativePort
 from waypost.errors import Invalid, Unavailable
 
@@ -54,14 +52,11 @@ async def send_claim(address: str, claim: Claim, keys: NodeKeys) -> None:
     frame = encode_frame(CLAIM, 0, peer_frames.encode(claim))
 
     async def send(options: dict[str, Any]) -> None:
-        addresses = await server_names().resolve(host)
-        async with asyncio.timeout(CONNECT_S):
-            transport = await connect_to_any(asyncio.Protocol(), addresses, port, **options)
+        transport = await connect_to_peer(asyncio.Protocol(), address, options)
         transport.write(frame)
         transport.close()
 
     with contextlib.suppress(OSError, ValueError):
-        host, port = split_host_port(address)
         try:
             await send(keys.tls.dial_arguments)
         except ssl.SSLError, ConnectionResetError:

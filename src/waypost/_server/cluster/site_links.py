@@ -14,7 +14,6 @@ down. No two links copy the same cluster.
 """
 
 import asyncio
-import contextlib
 import itertools
 import logging
 import time
@@ -23,6 +22,7 @@ from functools import partial
 from typing import Final
 
 from waypost._base.decoding import UNDECODABLE
+from waypost._base.net.silence import silence_timeout
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.wire import NodeStatus
@@ -65,11 +65,13 @@ CATCH_UP_S: Final = 3.0
 # reaches this size, the link reconnects and fetches a new snapshot, which bounds memory use.
 QUEUED_MAX: Final = 20_000
 
+_NOT_RESPONDING: Final = "The site is not responding."
+
 _NO_WATCH: Final = 0  # The watch id while no watch is running. The next poll may start one.
 _REFUSED: Final = -1  # The watch id once no further watch may start on the current connection.
 
-# The maximum time that startup waits for the first snapshots from the remote sites. The limit
-# prevents a slow site from blocking startup.
+# How long startup waits for a site that responds to begin its first snapshot. A site without a
+# quorum may never begin.
 START_S: Final = 10.0
 
 
@@ -134,7 +136,7 @@ class SiteLink:
         # The id of the remote cluster that no other link may replicate, or "" at first.
         self.claimed_cluster = ""
 
-        self.was_attempted = asyncio.Event()  # Set once the link has first come up or failed.
+        self._was_attempted = asyncio.Event()  # Set once the link has first come up or failed.
         self._why_duplicate = why_duplicate
         self._channel = Channel(ConnectOptions(addresses=registry.addresses, registry=registry))
         self._loop = asyncio.get_running_loop()
@@ -168,6 +170,17 @@ class SiteLink:
         await self._channel.close()
         await cancel_all(self._tasks)
 
+    async def wait_for_first_copy(self) -> None:
+        """Wait until the link is up or has failed, or until the site has sent no copy in time."""
+        while True:
+            try:
+                async with silence_timeout(START_S):
+                    await self._was_attempted.wait()
+                return
+            except TimeoutError:
+                if not self._updater.is_receiving_snapshot:
+                    return
+
     # Channel callbacks
 
     def connected(self, connection: NodeConnection) -> None:
@@ -184,6 +197,8 @@ class SiteLink:
 
     async def _notice_silence(self) -> None:
         """Mark the site as unready whenever it is unreachable or has stopped sending data."""
+        await self._wait_for_first_connection()
+
         last_contact_at = 0.0
         ticks = 0
         while True:
@@ -196,7 +211,17 @@ class SiteLink:
             elif connection is None and (why := self._channel.why_unreachable):
                 self._set_unready_reason(why)
             elif ticks >= SILENT_TICKS:
-                self._set_unready_reason("The site is not responding.")
+                self._set_unready_reason(_NOT_RESPONDING)
+
+    async def _wait_for_first_connection(self) -> None:
+        """Wait for as long as the site responds, because connecting takes several round trips."""
+        try:
+            async with self._channel.unless_silent():
+                await self._channel.connected(give_up="always")
+        except TimeoutError:
+            self._set_unready_reason(_NOT_RESPONDING)
+        except WaypostError as error:
+            self._set_unready_reason(self._channel.why_unreachable or str(error))
 
     async def _keep_polling(self, connection: NodeConnection) -> None:
         """Poll the remote node until the channel drops the connection."""
@@ -261,10 +286,10 @@ class SiteLink:
     def _set_unready_reason(self, unready_reason: str) -> None:
         """Record why the link is down, or that it is up if the reason is empty. Log a change."""
         has_changed = bool(unready_reason) != bool(self.site.unready_reason)
-        is_news = has_changed or not self.was_attempted.is_set()
+        is_news = has_changed or not self._was_attempted.is_set()
 
         self.site.set_unready_reason(unready_reason)
-        self.was_attempted.set()
+        self._was_attempted.set()
         if is_news and unready_reason:
             log.warning("%s", self.site.warning())
         elif is_news:
@@ -388,10 +413,7 @@ class SiteLinks:
         """Connect to the remote sites, and wait until each site is replicated or is unreachable."""
         for link in self._links:
             link.open()
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(START_S):
-                for link in self._links:
-                    await link.was_attempted.wait()
+        await asyncio.gather(*(link.wait_for_first_copy() for link in self._links))
 
     def serve_at(self, node: Node, own_name: str) -> Sites:
         """Attach the replicas of the remote sites to a node, and return them as ``Sites``."""

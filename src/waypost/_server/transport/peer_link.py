@@ -11,14 +11,17 @@ import asyncio
 import contextlib
 import errno
 import logging
+import socket
 from typing import Any, Final, Protocol, cast
 
 import msgspec
 
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.backoff import Backoff
-from waypost._base.net.host_names import connect_to_any, server_names
+from waypost._base.net.host_names import address_family, server_names, try_each
 from waypost._base.net.host_port import split_host_port
+from waypost._base.net.round_trip import round_trip_s
+from waypost._base.net.silence import silence_timeout
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._server.pki.node_keys import PeerCredentials, peer_credentials
@@ -37,8 +40,8 @@ UNSENT_BYTES_MAX: Final = 8 << 20
 # `UNSENT_BYTES_MAX`. A backlog of large messages therefore does not cause heartbeats to be dropped.
 SMALL_BYTES: Final = 4 << 10
 
-# The timeout for connecting to a peer's IP address, and again for its handshake response. Neither
-# step takes more than two round trips, so a short timeout is enough.
+# How long a peer may be silent in each step of connecting: TCP, TLS and our own handshake. A step
+# takes one round trip, so this is also the largest distance between members.
 CONNECT_S: Final = 1.0
 
 # The backoff between attempts to reconnect to a peer. The first delay is short so that a brief
@@ -49,6 +52,34 @@ RECONNECT: Final = Backoff(base_ms=20, cap_ms=500)
 # A connection that has stayed open this long is reopened immediately if it closes. Other
 # connections are reopened with backoff, to avoid a busy loop.
 STABLE_S: Final = 1.0
+
+
+async def connect_to_peer(
+    protocol: asyncio.Protocol, address: str, tls: dict[str, Any], limit_s: float = CONNECT_S
+) -> asyncio.Transport:
+    """Connect to another node, with asyncio's TLS options in ``tls``.
+
+    Raises:
+        OSError: The connection has failed, or the node has been silent for ``limit_s`` in one step.
+    """
+    loop = asyncio.get_running_loop()
+    host, port = split_host_port(address)
+
+    # ``create_connection`` could open the socket itself, but would not tell when TLS begins.
+    async def connect(ip: str) -> asyncio.Transport:
+        with contextlib.ExitStack() as on_error:
+            sock = on_error.enter_context(socket.socket(address_family(ip), socket.SOCK_STREAM))
+            sock.setblocking(False)
+            async with silence_timeout(limit_s):
+                await loop.sock_connect(sock, (ip, port))
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            on_error.pop_all()
+
+        async with silence_timeout(limit_s):
+            transport, _ = await loop.create_connection(lambda: protocol, sock=sock, **tls)
+        return transport
+
+    return await try_each(await server_names().resolve(host), connect)
 
 
 class LinkManager(Protocol):
@@ -164,17 +195,13 @@ class PeerLink(asyncio.Protocol):
 
     async def _dial(self) -> None:
         """Connect, exchange the handshake messages, and mark the link as up."""
-        host, port = split_host_port(self.address)
         self._welcomed = self._loop.create_future()
         self._lost.clear()
         self._reader = FrameReader(REQUEST_BYTES_MAX)
 
-        addresses = await server_names().resolve(host)
-        async with asyncio.timeout(CONNECT_S):
-            options = self._manager.dial_options(self.nid)
-            transport = await connect_to_any(self, addresses, port, **options)
+        transport = await connect_to_peer(self, self.address, self._manager.dial_options(self.nid))
 
-        async with asyncio.timeout(CONNECT_S):
+        async with silence_timeout(CONNECT_S):
             if transport.is_closing():
                 raise ConnectionResetError("The peer closed the connection.")
             self.credentials = peer_credentials(transport)
@@ -199,6 +226,11 @@ class PeerLink(asyncio.Protocol):
         if why != self._logged_failure:
             self._logged_failure = why
             log.info("Cannot connect to the peer at %s: %s", self.address, why)
+
+    @property
+    def round_trip_s(self) -> float:
+        transport = self._transport
+        return 0.0 if transport is None else round_trip_s(transport.get_extra_info("socket"))
 
     def connect_now(self) -> None:
         """Reconnect without waiting for the backoff delay. Call this when the peer is up again."""

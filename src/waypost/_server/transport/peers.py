@@ -251,6 +251,11 @@ class Peers:
         link = self._links.get(nid)
         return link is not None and link.is_up
 
+    def round_trip_s(self, nid: int) -> float:
+        """Return the network's round-trip time to a peer, or 0 if it is unknown."""
+        link = self._links.get(nid)
+        return 0.0 if link is None else link.round_trip_s
+
     # Sending
 
     def send(self, nid: int, kind: int, body: bytes) -> bool:

@@ -440,9 +440,10 @@ async def test_response_at_the_deadline_is_used(monkeypatch: pytest.MonkeyPatch)
         return "fresh"
 
     monkeypatch.setattr(lookups, "STALE_AFTER_S", 0)
+    session = Mock(connections=Mock(tunnels=None))
 
     assert (
-        await lookups.Lookups(Mock(), Mock()).fetch_with_short_timeout((b"", b"web"), fetch)
+        await lookups.Lookups(Mock(), session).fetch_with_short_timeout((b"", b"web"), fetch)
         == "fresh"
     )
 

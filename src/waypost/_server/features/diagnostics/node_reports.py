@@ -164,12 +164,11 @@ class NodeReports:
 
         async def fetch_report(name: str) -> NodeReport | None:
             requested_s = monotonic()
-            with suppress(TimeoutError, WaypostError):
+            with suppress(WaypostError):
                 if name == node.name:
                     report = self._own(topic, subject)
                 else:
-                    async with asyncio.timeout(wait_s):
-                        body = await self._channel.call(name, request)
+                    body = await self._channel.call(name, request, wait_s)
                     report = msgspec.msgpack.decode(body, type=NodeReport)
 
                 # As in NTP, assume that the peer read its clock halfway through the round trip.
