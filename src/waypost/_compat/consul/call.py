@@ -170,14 +170,11 @@ class Call(msgspec.Struct):
             with contextlib.suppress(Unavailable):
                 await self.registry.node.write_own([Sweep()])
 
-        # Another site's revisions cannot be compared with that of the grants. Their sum grows with
-        # both. A ``SpillTopic`` adds the two in the same way.
-        offset = 0
-        if self.state.is_remote:
-            offset = self.grants_revision if isinstance(topic, Table) else 0
         # Clients use the index of a key as its ``ModifyIndex``. The grants cannot filter that
         # response, but a new namespace, which restarts the request, selects another key.
-        elif self.request.is_repeated or not isinstance(topic, KeyTopic):
+        depends_on_grants = self.request.is_repeated or not isinstance(topic, KeyTopic)
+        offset = self._index_offset(topic)
+        if depends_on_grants and not self.state.is_remote:
             topic = WithGrants(topic, self.grants_revision)
 
         index = await self.hold(topic, max(since - offset, 0), wait_s)
@@ -195,7 +192,16 @@ class Call(msgspec.Struct):
             await table.refresh()
         index = await self.read(table)
         await table.refresh()
-        return max(index, table.index())
+        return max(index, table.index() + self._index_offset(table))
+
+    def _index_offset(self, topic: Topic) -> int:
+        """Return what the client's grants add to the index of another site's table.
+
+        That site's revisions cannot be compared with the revision of the grants, but their sum
+        grows with both. The other topics of a site are ``SpillTopic`` objects, which do the same.
+        """
+        is_remote_table = self.state.is_remote and isinstance(topic, Table)
+        return self.grants_revision if is_remote_table else 0
 
     async def hold(self, topic: Topic, since: Revision, wait_s: float) -> Revision:
         """Wait until the topic changes after revision ``since`` or ``wait_s`` seconds elapse.
