@@ -179,7 +179,7 @@ async def test_total_size_of_keys_is_limited(server: LocalServer) -> None:
     assert "--keys-max" in refused.text
     assert await put(server, "old", bytes(1_999))  # A smaller value is always accepted.
     body = [{"KV": {"Verb": "set", "Key": f"k{number}", "Value": ""}} for number in range(4)]
-    assert "--keys-max" in (await server.request("/v1/txn", 500, method="PUT", json=body)).text
+    assert "--keys-max" in (await server.request("/v1/txn", 400, method="PUT", json=body)).text
     await server.request("/v1/kv/old", method="DELETE")
     assert await put(server, "k", bytes(2_000))
 
