@@ -66,7 +66,8 @@ def test_data_of_cluster_version_1_is_backed_up_and_upgraded(tmp_path: Path) -> 
         registry.start(a=NEW).succeed(NEW, "snapshot save new.snap")
         restore(registry, NEW, "new.snap")
         assert registry.status()["cluster_version"] == V1
-        assert "waypost cluster upgrade" in registry.succeed(NEW, "status").out
+        # The command fails once it also reports the declared services without an instance.
+        assert "waypost cluster upgrade" in registry.run(NEW, "status").out
 
         assert registry.succeed(NEW, "cluster upgrade").json == {"cluster_version": NEWEST}
         assert losses(before, registry.contents("shop")) == []

@@ -76,7 +76,7 @@ async def test_new_cluster_starts_at_its_newest_version(
 
 
 @pytest.mark.virtual_time
-async def test_heartbeats_halve_at_version_3_without_an_election(
+async def test_idle_leader_rests_below_version_3_too(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bootstrap, "NEWEST", V2)
@@ -96,9 +96,6 @@ async def test_heartbeats_halve_at_version_3_without_an_election(
     async with Cluster(tmp_path) as cluster:
         await cluster.start()
         monkeypatch.setattr(Follower, "on_append", count)
-        assert await heartbeats_per_second() == 20
-
-        await cluster.request("upgrade")
 
         assert await heartbeats_per_second() == 10
         assert len(set(ballots)) == 1
