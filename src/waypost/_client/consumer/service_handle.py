@@ -20,8 +20,9 @@ class Service:
     known instances while the registry is unreachable. It is empty until the first data arrives, so
     await ``ready`` before using ``records``, ``instances`` or ``pick``.
 
-    After the process was frozen or the machine has slept, these three block for up to a second
-    until the view is current. To keep the event loop running meanwhile, await ``ready`` first.
+    After the process was frozen or the machine has slept, these three block until the view is
+    current, or until the registry has been silent for 2 seconds. To keep the event loop running
+    meanwhile, await ``ready`` first.
     """
 
     def __init__(self, live: LiveService) -> None:

@@ -62,6 +62,8 @@ ID_MAX: Final = 2**32 - 1  # The largest frame id that fits the 32-bit field of 
 # nodes. The longer timeout lets a client wait for its turn instead of starting over.
 TLS_TIMEOUT_FACTOR: Final = 3
 
+_HELLO_MAX_S: Final = 1.0  # A longer wait is a stall, and says nothing about the node's distance.
+
 _HTTP_PORT: Final = (
     "That is an HTTP port, but this client uses the native protocol. Connect to the native port, "
     "which is 8300 by default."
@@ -449,7 +451,8 @@ class NodeConnection(asyncio.Protocol):
 
     def keep_alive(self) -> None:
         """Start checking the node, at the intervals that it specified in the handshake."""
-        self.hello_s = self._liveness.last_received_at - self._liveness.last_sent_at
+        waited_s = self._liveness.last_received_at - self._liveness.last_sent_at
+        self.hello_s = min(waited_s, _HELLO_MAX_S)
         self._liveness.start(self.welcome, self._loop.time())
         self._check_liveness()
 

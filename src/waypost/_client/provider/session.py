@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from waypost._base.net.host_port import join_host_port
 from waypost._base.net.ip import is_loopback
+from waypost._base.net.silence import silence_timeout
 from waypost._base.os.client_thread import ClientLoop
 from waypost._base.os.crashes import crash_at_exit
 from waypost._base.os.safe_logging import SafeLogger
@@ -389,7 +390,7 @@ class ClientSession:
         self.disconnected()
         if connection is not None and should_detach:
             with suppress(TimeoutError, WaypostError):
-                async with asyncio.timeout(GOODBYE_S):
+                async with silence_timeout(GOODBYE_S):
                     await connection.request(wire.DETACH, wire.encode(self._attachment.session_id))
 
         for desired in self.desired_state:
@@ -406,9 +407,10 @@ class ClientSession:
         for desired in crashed:
             self.leave(desired)
         with suppress(TimeoutError):
-            async with asyncio.timeout(GOODBYE_S):
+            async with silence_timeout(GOODBYE_S) as silence:
                 for desired in crashed:
                     await self.ended(desired)
+                    silence.heard()
         return all(desired.has_ended for desired in crashed)
 
     def _notify_waiters(self) -> None:

@@ -833,7 +833,7 @@ class AllOrNothing(msgspec.Struct, frozen=True, array_like=True, tag=79, gc=Fals
     """Apply the next ``count`` commands of the write only if none of them is refused.
 
     The command returns 0. Otherwise, it and the whole group return the first refusal. A ``Removal``
-    does not fail its group, because it is refused only if its target is already gone.
+    does not fail its group, because its own refusal means that its target is already gone.
     """
 
     SINCE_VERSION: ClassVar[int] = V4

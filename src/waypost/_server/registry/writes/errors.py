@@ -1,5 +1,7 @@
 """Convert log failures and rejected commands into client errors."""
 
+from typing import Final
+
 import msgspec
 
 from waypost._base.protocol.native.commands import Command, Outcome, Refused, Removal
@@ -11,8 +13,14 @@ from waypost.errors import (
     Rejected,
     TimedOut,
     Unavailable,
+    UnknownCheck,
+    UnknownInstance,
+    UnknownNode,
+    UnknownService,
     WaypostError,
 )
+
+_GONE: Final = UnknownService, UnknownInstance, UnknownCheck, UnknownNode
 
 
 def refusal(failure: BaseException | None, *, is_writable: bool, is_in_doubt: bool) -> WaypostError:
@@ -52,8 +60,10 @@ def error_of(refused: Refused) -> WaypostError:
 def require_applied(commands: list[Command], outcomes: list[Outcome]) -> None:
     """Raise the error of a write's first refusal, except that of a removal that found nothing."""
     for command, outcome in zip(commands, outcomes, strict=True):
-        if type(outcome) is Refused and not isinstance(command, Removal):
-            raise error_of(outcome)
+        if type(outcome) is Refused:
+            error = error_of(outcome)
+            if not (isinstance(command, Removal) and isinstance(error, _GONE)):
+                raise error
 
 
 def unwrap(outcome: Outcome) -> int:
