@@ -179,7 +179,7 @@ def test_cached_result_is_shown_with_a_warning(cli: Cli) -> None:
     assert again.code == 0
     assert again.json["source"] == "disk"
     assert again.json["instances"] == first.json["instances"]
-    assert "is unreachable. Using a cached result" in again.err
+    assert "is unreachable or too slow. Using a cached result" in again.err
 
 
 def test_restored_registry_is_not_called_unreachable(cli: Cli) -> None:

@@ -142,9 +142,9 @@ async def test_grpc_streams_outlast_the_expiry(kind: str, clock: list[float]) ->
 @EVERY_CALLER
 @pytest.mark.parametrize(
     ("method", "instances", "fresh_s", "connections"),
-    [("POST", 2, -1, 4), ("POST", 2, 60, 2), ("GET", 2, -1, 2), ("POST", 1, -1, 1)],
+    [("POST", 2, -1, 4), ("POST", 2, 60, 2), ("GET", 2, -1, 2), ("POST", 1, -1, 4)],
 )
-async def test_only_a_balanced_post_replaces_an_old_connection(
+async def test_only_a_post_replaces_an_old_connection(
     name: str,
     method: str,
     instances: int,

@@ -36,6 +36,7 @@ from waypost._apps.supervisor.child import (
     status_text,
 )
 from waypost._apps.supervisor.standing import confirmed_host
+from waypost._base.net.silence import silence_timeout
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT
 from waypost._base.protocol.native import provider_wire, wire
@@ -54,6 +55,9 @@ _NEXT_ELAPSE: Final = re.compile(r"(?:Next elapse|\(in UTC\)): \w+ ([\d-]+ [\d:]
 
 # The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
 _ANALYZE_S: Final = 5.0
+
+# The limit for writing the end, including this process's own stalls. `TIMEOUT_S` excludes them.
+_END_MAX_S: Final = 60.0
 
 # The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s.
 LEASE_MS: Final = 8_000
@@ -245,14 +249,13 @@ class Recorder:
         self._has_ended = True
         self._cancel_task()
 
+        give_up = "if_never_connected" if self._kind == "job" else "always"
         try:
-            async with channel.unless_silent():
-                async with asyncio.timeout(TIMEOUT_S):
-                    await channel.reconnect(
-                        give_up="if_never_connected" if self._kind == "job" else "always"
-                    )
+            async with channel.unless_silent(), silence_timeout(TIMEOUT_S) as progress:
+                await channel.reconnect(give_up=give_up)
+                progress.heard()
                 run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
-                await _write(writes, run)
+                await _write(writes, run, _END_MAX_S)
         except (TimeoutError, WaypostError) as error:
             expects_registry = channel.has_connected or self._server != ADDRESS_DEFAULT
             if expects_registry:
@@ -378,8 +381,8 @@ def _hide_info_logs_of_this_thread() -> None:
     logging.getLogger("waypost.client").addFilter(is_worth_logging)
 
 
-async def _write(writes: WriteSender, run: RecordRun) -> None:
-    result = await writes.write(run, TIMEOUT_S)
+async def _write(writes: WriteSender, run: RecordRun, timeout_s: float = TIMEOUT_S) -> None:
+    result = await writes.write(run, timeout_s)
     _raise_if_refused(result.outcome)
 
 

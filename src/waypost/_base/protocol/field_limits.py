@@ -111,7 +111,7 @@ def validate_json_size(body: bytes) -> None:
     steps = outside_strings.translate(_STEPS, _NOT_BRACKETS)[: 2 * JSON_VALUES_MAX]
     if max(accumulate(array("b", steps), initial=0)) > JSON_DEPTH_MAX:
         raise Invalid(
-            f"The JSON in the request is nested too deeply. Use at most {JSON_DEPTH_MAX} levels.",
+            f"The JSON in the body is nested too deeply. Use at most {JSON_DEPTH_MAX} levels.",
             field="body",
         )
 

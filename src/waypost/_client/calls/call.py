@@ -137,9 +137,8 @@ class BalancedCall[R](CallAdapter[R]):
 
         self.is_idempotent = can_resend and (method in IDEMPOTENT_METHODS or self.may_repeat())
         self._has_retries = self.is_idempotent and settings.max_attempts > 1
-        # A call without retries would fail on a connection that the server is just closing. That
-        # risk comes from spreading the calls over several instances, which leaves connections idle.
-        self.checks_age = not self._has_retries and len(service.pool.serving) > 1
+        # A call without retries would fail on a connection that the server is just closing.
+        self.checks_age = not self._has_retries
         if settings.key is not None and self.key is None:
             self.key = self.affinity_key(settings.key)
 

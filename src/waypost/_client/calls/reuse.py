@@ -6,8 +6,8 @@ two separate causes.
 
 Idle timeouts (``is_too_old``)
     Servers close a connection that has been idle for a few seconds. Balancing makes that more
-    likely, because it spreads the calls over many connections. If a service has several instances,
-    a call that cannot be retried therefore avoids connections that have been idle for ``FRESH_S``.
+    likely, because it spreads the calls over many connections. A call that cannot be retried
+    therefore avoids connections that have been idle for ``FRESH_S``.
     The limit rises for an instance that is seen to keep its connections open for longer. A server
     counts from sending its response until the next request arrives, which adds one round trip.
 

@@ -121,7 +121,7 @@ class ViewContext:
         """Warn that a result comes from the disk cache, unless the client has done so before."""
         if not self._has_warned_of_disk:
             self._has_warned_of_disk = True
-            why = "has no confirmed result" if self.connection else "is unreachable"
+            why = "has no confirmed result" if self.connection else "is unreachable or too slow"
             text = "The registry %s. Using a cached result for %s from %.0f s ago."
             log.warning(text, why, service, age_s)
 

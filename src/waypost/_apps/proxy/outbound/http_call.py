@@ -167,20 +167,16 @@ class HttpCall(ProxyCall[Attempt]):
             self.settings.server_name,
         )
 
-        # A request that cannot be repeated avoids old idle connections, which the instance may be
-        # closing. That applies even with a single instance, because the caller never sees the
-        # instance's Keep-Alive header.
-        checks_age = self.checks_age or not self.is_idempotent
-        connection = self.pool.take(endpoint, checks_age)
+        connection = self.pool.take(endpoint, self.checks_age)
         if connection is None:
-            self.forwarder.run_task(self._wait_for_connection(endpoint, checks_age))
+            self.forwarder.run_task(self._wait_for_connection(endpoint))
         else:
             self._send(connection)
 
-    async def _wait_for_connection(self, endpoint: TrackedEndpoint, checks_age: bool) -> None:
+    async def _wait_for_connection(self, endpoint: TrackedEndpoint) -> None:
         try:
             connection = await self.connect(
-                self.pool.to, partial(self.pool.acquire, endpoint, checks_age)
+                self.pool.to, partial(self.pool.acquire, endpoint, self.checks_age)
             )
         except Exception as error:  # noqa: BLE001
             started = self._end_attempt(was_sent=False)

@@ -223,7 +223,7 @@ async def test_invalid_last_event_id_names_the_field(rest: RestHarness) -> None:
         (b'{"host":"\\ud800","port":1}', "body"),
         (b'{"host":"h","port":NaN}', "body"),
         (b"[" * 100_000, "body"),
-        (b'{"host":"h","port":1,"meta":' + b'{"a":' * 40_000, "meta[...]"),
+        (b'{"host":"h","port":1,"meta":' + b'{"a":' * 40_000, "body"),
         (b"{}", "host"),
         (b'{"host":"h"}', "port"),
         (b'{"host":"h","port":"1"}', "port"),
