@@ -265,7 +265,7 @@ class TokenExpired(Unauthenticated):
 
     Log in again with a current JWT, or ask an admin to run ``waypost rotate``. The Python client
     logs in again as soon as its file has a valid token or JWT. Meanwhile, it uses its cached data,
-    unless it has started with an expired token instead of a JWT. Every HTTP API and xDS send the
+    unless it has started with a token that a rotation has replaced. Every HTTP API and xDS send the
     code in the header ``X-Waypost-Error``.
 
     Attributes:

@@ -165,6 +165,18 @@ async def test_refused_process_does_not_use_the_cache(
                 await find_port(registry)
 
 
+async def test_token_is_refused_after_the_overlap_of_its_rotation(
+    deployment: Deployment, job: Job, find_port: FindPort
+) -> None:
+    rotation = AccessRequest("rotate", "report", sha256=bytes(32), ms=5_000, anyway=True)
+    await request_access(deployment.operator_at(deployment.leader), rotation)
+    await advance(10)
+
+    async with job.process() as registry:
+        with pytest.raises(waypost.TokenExpired):
+            await find_port(registry)
+
+
 async def test_running_consumer_keeps_its_instances_after_a_revocation(
     deployment: Deployment, job: Job, find_port: FindPort
 ) -> None:

@@ -29,7 +29,7 @@ from waypost._client.link.connection import (
     open_connection,
 )
 from waypost._client.link.failover import Attempt, NodeFailover, describe_failures, unreachable
-from waypost._client.link.login import UnreadableJwt
+from waypost._client.link.login import ReplacedToken, UnreadableJwt
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
 from waypost._client.link.node_tls import SlowHandshake, WrongRegistry
 from waypost._client.link.registry_silence import SILENCE_S, RegistrySilence
@@ -201,15 +201,14 @@ class Channel:
     def is_turned_away(self) -> bool:
         """Whether a node has refused the credential, and none has ever admitted this client.
 
-        A missing or expired JWT does not count, because its issuer may be down too, and the next
-        one repairs the login.
+        A missing JWT or an expiry does not count, because the issuer of the next credential may
+        only be down. A token that has expired after a rotation counts.
         """
-        if self.has_connected or not isinstance(self.refusal, Unauthenticated):
+        if self.has_connected:
             return False
-
-        registry = self.identity.registry
-        logs_in = registry is not None and registry.jwt_file is not None
-        return not (logs_in and isinstance(self.refusal, TokenExpired | UnreadableJwt))
+        if isinstance(self.refusal, TokenExpired | UnreadableJwt):
+            return isinstance(self.refusal, ReplacedToken)
+        return isinstance(self.refusal, Unauthenticated)
 
     @property
     def why_unreachable(self) -> str:

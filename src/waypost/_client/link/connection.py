@@ -31,7 +31,7 @@ from waypost._base.protocol.missing_sites import MissingSites
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.frames import FrameReader, encode_frame
 from waypost._client.link.liveness import Liveness
-from waypost._client.link.login import Login
+from waypost._client.link.login import Login, ReplacedToken
 from waypost._client.link.node_tls import (
     SlowHandshake,
     WrongRegistry,
@@ -648,6 +648,8 @@ def error_of(fault: wire.Fault) -> WaypostError:
         return MissingSites(fault.message, fault.field)
     if kind is Unauthenticated:
         return Unauthenticated(fault.message, cluster=fault.field)
+    if kind is TokenExpired and fault.field == wire.REPLACED:
+        return ReplacedToken(fault.message)
     if kind is Overloaded:
         return Overloaded(fault.message, retry_after=fault.retry_after)
     return kind(fault.message)

@@ -17,7 +17,7 @@ from waypost._base.protocol.access.credentials import (
 )
 from waypost._base.protocol.native import wire
 from waypost._base.user_files import read_user_file
-from waypost.errors import Unauthenticated, WaypostError
+from waypost.errors import TokenExpired, Unauthenticated, WaypostError
 
 log = SafeLogger("waypost.client")
 
@@ -27,6 +27,10 @@ RETRY_MIN_S: Final = 0.5
 
 class UnreadableJwt(Unauthenticated):
     """The file has no JWT at the moment. The registry has not refused anything."""
+
+
+class ReplacedToken(TokenExpired):
+    """The token has expired because it was rotated, so it is as good as revoked."""
 
 
 class LoginConnection(Protocol):

@@ -310,6 +310,8 @@ MAY_READ_UNFILTERED = {
     "http_server/dispatcher.py": "the namespace of a token",
     "xds/consumer.py": "the statistics of consumers",
     "xds/server.py": "the shared resource cache, which each stream reads through its own view",
+    "consul/app.py": "the revision of the client's own grants",
+    "consul/call.py": "the revision of the client's own grants",
     "nacos/app.py": "logins, and the default view",
     "nacos/client_instances.py": "the client's own sessions and standby registrations",
     "nacos/connected_client.py": "the auth mode",

@@ -46,8 +46,12 @@ async def tenant(server: LocalServer, name: str, *services: str) -> Principal | 
 
 def register(server: LocalServer, who: Principal | None, service: str, number: int = 0) -> Any:
     instance = Instance(service, f"i{number}", "127.0.0.1", 9)
-    with using_principal(who):
-        return asyncio.ensure_future(server.registry.register(instance, ttl_ms=number % 2 * 60_000))
+
+    async def request() -> Any:
+        with using_principal(who):
+            return await server.registry.register(instance, ttl_ms=number % 2 * 60_000)
+
+    return asyncio.ensure_future(request())
 
 
 async def kinds_of(writes: list[Any]) -> list[str]:

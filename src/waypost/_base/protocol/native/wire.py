@@ -546,6 +546,9 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The build of this node and of each node that it is in contact with, by name."""
 
 
+REPLACED: Final = "replaced"  # The `field` of a `Fault` for a token that a rotation has ended.
+
+
 class Fault(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An error response, with an error code from ``waypost.errors`` and a message."""
 

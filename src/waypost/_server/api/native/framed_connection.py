@@ -14,6 +14,7 @@ from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.frames import Frame, encode_frame
 from waypost._server.catalog.access.permissions import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
+from waypost._server.registry.auth.principals import IdentityExpired
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import Denied, Unauthenticated, WaypostError
@@ -292,6 +293,8 @@ class FramedConnection(asyncio.Protocol, ABC):
 
         # For an authentication error, the fault's ``field`` carries the cluster id instead.
         field = error.cluster if isinstance(error, Unauthenticated) else getattr(error, "field", "")
+        if isinstance(error, IdentityExpired) and error.is_replaced:
+            field = wire.REPLACED
         retry_after = getattr(error, "retry_after", 0.0)
         fault = wire.Fault(error.code, error.message, field, retry_after)
         self.send(wire.FAULT, frame_id, wire.encode(fault))
