@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
+from tests.support.waiting import poll_until
 from waypost._base.protocol.access.credentials import validate_token
 from waypost._server.pki.cluster_secret import read_cluster_secret
 
@@ -100,6 +101,22 @@ def test_redirected_secret_makes_its_file_private(cli: Cli) -> None:
         assert mode_after("allow", "orders", *data) == 0o664  # No token is printed again.
         assert mode_after("rotate", "orders", *data) == 0o600
         assert mode_after("cluster", "invite", *data) == 0o600
+
+
+def test_output_of_up_is_private_only_with_the_summary(cli: Cli) -> None:
+    services = cli.directory / "services.toml"
+    services.write_text('[workers.idle]\ncommand = "sleep 60"\n[workers.other]\ncommand = "true"')
+    up = "up", str(services), "--without", "other"
+    file = cli.directory / "output"
+
+    with file.open("w") as redirected:
+        file.chmod(0o664)
+        assert cli.spawn(*up, "--", "echo", "done", stdout=redirected).code == 0
+        assert (file.read_text(), mode_of(file)) == ("done\n", 0o664)
+
+        with cli.start(*up, stdout=redirected):
+            poll_until(lambda: "console" in file.read_text())
+        assert mode_of(file) == 0o600
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")

@@ -150,10 +150,8 @@ def up(
     programs = plan.check(configuration, selection)
     foreground = Foreground(command, configuration.programs.values()) if command else None
 
-    # The summary has a token, and so has the command for a program that is left out.
-    make_private(sys.stdout)
-    if selection.left_out:
-        make_private(sys.stderr)
+    if foreground is None:  # The summary has the console's link, which logs its reader in.
+        make_private(sys.stdout)
 
     with Workspace() as workspace:
         replicas = [
