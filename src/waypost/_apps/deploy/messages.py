@@ -284,6 +284,10 @@ def job_key_of(version: str, folder: str) -> str:
     return f"version {version}" if version else folder
 
 
+def is_key_of_version(job_key: str) -> bool:
+    return job_key.startswith("version ")
+
+
 def namespace_change(source: str, old: str, new: str) -> Invalid:
     """Return the error for a file whose namespace differs from that of its deployed programs."""
     environment = environment_of(source)

@@ -13,6 +13,7 @@ import msgspec
 from waypost._apps.deploy import systemd_host
 from waypost._apps.deploy.manifests import Manifests
 from waypost._apps.deploy.messages import Inheritance
+from waypost._apps.deploy.successes import Successes
 from waypost._apps.deploy.units import Mark
 from waypost._base.os.files import create_directory
 from waypost._base.protocol.native.applications import ApplicationRecord, Confirmation
@@ -33,6 +34,7 @@ class MachineState:
 
         self._public = root / "etc" / STATE_NAME / source
         self.manifests = Manifests(self.directory / "manifests")
+        self.successes = Successes(self.directory / "runs")
 
     def inheritance(self) -> Inheritance | None:
         """Return the stored inheritance, or None if the files have not been migrated yet.

@@ -4,7 +4,8 @@ Each replica of each version has its own unit. One target for each program lists
 start at boot, and stores the ``AcceptedVersion``. Replacing that file is the only step that accepts
 a version, so a boot always starts the accepted one. See systemd.unit(5) and systemd.exec(5).
 
-No unit of a program runs anything as root, and none contains the value of a variable.
+No unit contains the value of a variable. The only commands that run as root are the two with which
+a one-time job's unit stores its success.
 """
 
 import hashlib
@@ -97,6 +98,8 @@ class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
     volume_user: str = ""
     # The folder that the process sees in place of each volume and temporary path.
     writable_paths: dict[str, str] = {}
+    # The file that a one-time job's unit renames after a success, and its new path.
+    success_files: tuple[str, str] | None = None
 
 
 def account_of(source: str, program: str) -> str:
@@ -200,10 +203,18 @@ def service_text(spec: UnitSpec, *, is_trial: bool, rivals: Sequence[str] = ()) 
 
 
 def _lifecycle(spec: UnitSpec, *, is_trial: bool) -> list[str]:
+    if spec.success_files:
+        # "+" runs a command as root. If it fails, the job has still succeeded ("-"), and its unit
+        # shows that by staying active. Syncing the file system also saves the job's own files.
+        pending, succeeded = spec.success_files
+        return [
+            "Type=oneshot",
+            "RemainAfterExit=yes",
+            f"ExecStartPost=-+/bin/mv {pending} {succeeded}",
+            f"ExecStartPost=-+/bin/sync --file-system {succeeded}",
+        ]
     if spec.kind == "job":
-        # A one-time job's unit stays active after a success. The next deploy can then see that
-        # success, even if this one is interrupted before it records it.
-        return ["Type=oneshot", f"RemainAfterExit={'no' if spec.is_scheduled else 'yes'}"]
+        return ["Type=oneshot", "RemainAfterExit=no"]
     return [
         "Type=exec",
         f"Restart={'no' if is_trial else 'always'}",

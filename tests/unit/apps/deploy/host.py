@@ -47,6 +47,7 @@ class Host:
         has_process: Whether the process that serves the latest deploy is still alive.
         on_survey: A function that gives this machine another copy of the release.
         on_start: The function to call with this machine and a unit whose program starts.
+        on_success: The same for a job that has exited with 0, before its unit stores that.
         grants: The programs that the machine may run, or None for an admin.
         token_file: The mode and the owner of /etc/waypost.token, or None if it does not exist.
     """
@@ -78,6 +79,7 @@ class Host:
         self.busy_ports = set[int]()
         self.on_survey: Callable[[], object] = lambda: None
         self.on_start: Callable[[Host, str], object] = lambda *_: None
+        self.on_success: Callable[[Host, str], object] = lambda *_: None
         self.restarts = dict[str, int]()
         self._started_s = dict[str, float]()
         self._changes = dict[str, tuple[float, str]]()
@@ -111,12 +113,16 @@ class Host:
     def files(self) -> list[str]:
         """The names of the units and of the private files, without the hashes in versions."""
         paths = [*self.units.rglob(f"{self.private.name}-*"), *self.private.glob("*")]
-        return sorted(self.fleet.plain(path.name) for path in paths)
+        paths += self.private.glob("runs/*")
+        return sorted(self.fleet.plain(path.name) for path in paths if path.name != "runs")
 
     @property
     def remains(self) -> set[str]:
         """The files that a removal must delete. ``waypost logs`` still needs the owners."""
         files = {name for name in self.files if not name.endswith(".owner")}
+        for file in self.private.glob("runs/*.succeeded"):
+            if '"job_key":"version ' in file.read_text():  # It must never run again.
+                files.discard(self.fleet.plain(file.name))
         return files - {"format", "key", "manifests", "record.json", "volume-users"}
 
     def text(self, pattern: str) -> str:
@@ -199,6 +205,7 @@ class Host:
             else:
                 self.states[unit] = state
                 del self._changes[unit]
+                self._finish_job(unit)
 
     def run(self, program: str, *words: str) -> tuple[int, str]:
         """Run a command, and return its exit code and its output."""
@@ -305,6 +312,17 @@ class Host:
             self.states[unit] = "activating"
         elif mode == "late crash":
             self._changes[unit] = (self.fleet.now_s + LATE_S, "failed")
+        self._finish_job(unit)
+
+    def _finish_job(self, unit: str) -> None:
+        """If a job has just succeeded, rename the file that its unit names."""
+        if self.states.get(unit) != "active" or not self._is_job(unit):
+            return
+
+        self.on_success(self, unit)
+        command = self.setting(unit, "ExecStartPost")
+        if command and self.is_on and Path(command[1]).exists():
+            Path(command[1]).replace(command[2])
 
     def _try_restart(self, unit: str) -> None:
         if self.states.get(unit) == "active":

@@ -5,6 +5,7 @@ import shutil
 import pytest
 
 from tests.unit.apps.deploy.fleet import Fleet
+from tests.unit.apps.deploy.host import SLOW_S
 from tests.unit.apps.deploy.tables import database, job, service, timer, worker
 
 SHOP = (
@@ -44,19 +45,21 @@ def test_interrupted_job_is_neither_stopped_nor_repeated(fleet: Fleet, mode: str
     fleet.release("r1", job("migrate"), migrate=mode)
     fleet.after["start migrate r1 m1"] = fleet.kill
     assert not fleet.deploy("r1")
-    assert fleet.events == ["start migrate r1 m1"]
+    cleanup = [] if mode else ["stop migrate r1 m1"]  # The unit of a job that has ended
+    assert fleet.events == ["start migrate r1 m1", *cleanup]
 
     assert fleet.deploy("r1")
 
-    assert fleet.events == ["stop migrate r1 m1", "apply"]
+    assert fleet.events == (["apply"] if cleanup else ["stop migrate r1 m1", "apply"])
 
 
 def test_unrecorded_job_is_removed_by_its_next_version(fleet: Fleet) -> None:
     fleet.install("r1", job("migrate"))
-    fleet.release("r2", job("migrate"))
+    fleet.release("r2", job("migrate"), migrate="slow")
     fleet.after["start migrate r2 m1"] = fleet.kill
     assert not fleet.deploy("r2")
     assert fleet.events == ["start migrate r2 m1"]
+    fleet.sleep(SLOW_S)
 
     fleet.install("r3", job("migrate"))
 

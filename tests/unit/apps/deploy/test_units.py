@@ -118,12 +118,17 @@ def test_scheduled_job_has_a_timer(fleet: Fleet) -> None:
 
 
 def test_job_remembers_its_success(fleet: Fleet) -> None:
-    fleet.release("r1", job("migrate"))
+    fleet.release("r1", job("migrate"), migrate="slow")
     fleet.after["start migrate r1 m1"] = fleet.kill
 
     assert not fleet.deploy("r1")
 
     assert fleet.m1.values("*.service", "RemainAfterExit") == ["yes"]
+    run = "/m1/var/lib/waypost-deploy/shop/runs/shop-migrate@r1-1.service"
+    assert fleet.m1.values("*.service", "ExecStartPost") == [
+        *("-+/bin/mv", f"{run}.pending", f"{run}.succeeded"),
+        *("-+/bin/sync", "--file-system", f"{run}.succeeded"),
+    ]
 
 
 def test_trial_does_not_restart_and_falls_back_to_its_rival(fleet: Fleet) -> None:

@@ -6,8 +6,8 @@ leftovers, so an interrupted deploy needs no other repair. A target is never a l
 The old units normally keep running during a trial. If both versions would use the same data or the
 same port, systemd stops the old units first. Those units are then *displaced*.
 
-The unit of a job stays "active" after its process has succeeded. Only the units of a one-time job
-have a ``job_key``.
+Only the units of a one-time job have a ``job_key``. Such a unit stores its success on disk
+(``successes``), and a trial that finds its success there is done without a run.
 """
 
 import os
@@ -29,6 +29,7 @@ from waypost._apps.deploy.messages import (
     Inheritance,
     LocalSpec,
     Trial,
+    is_key_of_version,
 )
 from waypost._apps.deploy.on_machine import env_files, migration, neighbors, reread_values, survey
 from waypost._apps.deploy.on_machine.accepted_programs import AcceptedPrograms
@@ -143,13 +144,13 @@ class Installation:
 
         The result maps each program to its runs, as versions by job key.
         """
-        marks = {unit: mark for unit, mark in self._leftovers(program=None).items() if mark.job_key}
+        jobs = {unit: mark for unit, mark in self._leftovers(program=None).items() if mark.job_key}
+        marks = [jobs[unit] for unit, state in states_of(jobs).items() if not state.has_ended]
+        marks += self.state.successes.marks().values()
 
         runs = dict[str, dict[str, str]]()
-        for unit, state in states_of(marks).items():
-            if not state.has_ended:
-                mark = marks[unit]
-                runs.setdefault(mark.program, {})[mark.job_key] = mark.version
+        for mark in marks:
+            runs.setdefault(mark.program, {})[mark.job_key] = mark.version
         return runs
 
     def local_spec(self, name: str) -> LocalSpec:
@@ -208,6 +209,9 @@ class Installation:
         """Turn the units of the machine that this one is a copy of into leftovers."""
         # A confirmation shows the next deploy that this is a copy, so its target goes last.
         self.state.delete_tokens()
+        for unit in self.state.successes.marks():
+            self.state.successes.forget(unit)
+
         confirmed = self.accepted.confirmations()
         for name in sorted(self.accepted.versions(), key=confirmed.__contains__):
             self._delete_target(name)
@@ -391,6 +395,9 @@ class Installation:
                 candidate.units[unit] = spec
                 text = units.service_text(spec, is_trial=True, rivals=displaced)
                 self.state.store_program(spec.mark)
+                if described.runs_once:
+                    self.state.successes.expect(unit, spec.mark)
+
                 file = self._files.directory / unit
                 self._needs_reload |= file.exists()
                 host.write_file(file, text)
@@ -401,7 +408,7 @@ class Installation:
         for name in self._prepared:
             candidate = self._trials[name]
             if not candidate.described.is_scheduled:  # A scheduled job waits for its timer.
-                names += candidate.units
+                names += [unit for unit in candidate.units if unit not in self.state.successes]
         self._prepared.clear()
 
         # A reload is slow, and systemd reads a new unit's file by itself when it is first used. It
@@ -439,16 +446,19 @@ class Installation:
 
     def _status_from(self, name: str, all_states: Mapping[str, UnitState]) -> Trial:
         candidate = self._trials[name]
-        states = [all_states[unit] for unit in candidate.units]
-        for unit, state in zip(candidate.units, states, strict=True):
-            if state.has_ended:
+        states = {unit: all_states[unit] for unit in candidate.units}
+        for unit, state in states.items():
+            if state.has_ended and unit not in self.state.successes:
                 program = self._release.programs[name]
                 ending = program.timeout_ending(state.exit_code, state.uptime_s) or state.ending
                 return Trial("failed", ending, _refusal_of(unit, state))
 
-        are_active = all(state.is_active for state in states)
-        if candidate.described.kind == "job":  # A job's unit becomes active once it has succeeded.
-            return Trial("done" if are_active else "running")
+        if candidate.described.kind == "job":
+            is_running = any(state.is_starting for state in states.values())
+            is_stopping = any(state.is_stopping for state in states.values())
+            return Trial("running" if is_running or is_stopping else "done")
+
+        are_active = all(state.is_active for state in states.values())
         return Trial("running" if are_active else "waiting")
 
     def _displaced_units(self) -> set[str]:
@@ -569,6 +579,9 @@ class Installation:
     def remove_remains(self) -> None:
         """Delete the last units, saved files and tokens, once all programs have been removed."""
         self._delete_units(list(self._leftovers(program=None)))
+        for name in {mark.program for mark in self.state.successes.marks().values()}:
+            self._forget_successes(name)
+        self.state.successes.expect_only(())
         reload_units()
         self._protect_ports()
         self.state.keep_only(())
@@ -619,37 +632,45 @@ class Installation:
         if names and is_full_cleanup:
             reload_units()
 
+        self._forget_successes(program)
         marks = self._files.marks()
+        self.state.successes.expect_only(marks)
         self.state.keep_only((mark.program, mark.version) for mark in marks.values())
         self._volumes.keep_temporary_of(marks)
 
     def _prepare_removal(self, program: str | None) -> list[str]:
         """Stop the timers among the leftovers, and return the leftovers that may be deleted.
 
-        A job's run that still goes on is never among them. If ``program`` is None, the cleanup
-        covers all programs, as at the start of a deploy or after its failure. It then also keeps
-        each run that has succeeded without being accepted, because the unit is the only evidence
-        of that success.
+        A job's run that still goes on is never among them, nor is a unit that is the only evidence
+        of a success.
         """
         leftovers = self._leftovers(program)
         systemctl("stop", [unit for unit in leftovers if unit.endswith(".timer")])
 
-        is_full_cleanup = program is None
-        jobs = [unit for unit, mark in leftovers.items() if mark.runs_to_end]
+        jobs = {unit: mark for unit, mark in leftovers.items() if mark.runs_to_end}
         for unit, state in states_of(jobs).items():
-            is_unrecorded = self._is_unrecorded_success(leftovers[unit], state)
-            if _is_ongoing_run(leftovers[unit], state) or (is_unrecorded and is_full_cleanup):
+            if _is_ongoing_run(jobs[unit], state):
                 del leftovers[unit]
+            elif state.is_active and unit not in self.state.successes:  # As a unit of Waypost 1.2
+                try:
+                    self.state.successes.add(unit, jobs[unit])
+                except OSError:
+                    del leftovers[unit]
         return list(leftovers)
 
-    def _is_unrecorded_success(self, mark: Mark, state: UnitState) -> bool:
-        """Return True if a job's run has succeeded, but its version is not the accepted one."""
-        has_succeeded = state.is_active  # A job's unit becomes active when its process succeeds.
-        if not has_succeeded:
-            return False
+    def _forget_successes(self, program: str | None) -> None:
+        """Delete the successes that a target has taken over, or that no deploy can ask for.
 
-        accepted = self._files.accepted().get(mark.program)
-        return accepted is None or mark.version != accepted.version
+        ``program`` has just been replaced or removed, so its jobs without a ``version`` would run
+        again anyway. The success of a ``version`` counts for ever, as it does in the record.
+        """
+        accepted_keys = {(name, each.job_key) for name, each in self._files.accepted().items()}
+        installed = self._files.marks()
+        for unit, mark in self.state.successes.marks().items():
+            is_accepted = (mark.program, mark.job_key) in accepted_keys
+            is_outdated = mark.program == program and not is_key_of_version(mark.job_key)
+            if unit not in installed and (is_accepted or is_outdated):
+                self.state.successes.forget(unit)
 
     # Stopping units, which may need minutes to drain
 

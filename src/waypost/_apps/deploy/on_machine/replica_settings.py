@@ -152,6 +152,7 @@ class ReplicaSettings:
             stop_s=program.stop_s,
             volume_user=volume_user,
             writable_paths=self._volumes.mounts_of(name, unit, folder),
+            success_files=self._state.successes.files_of(unit) if described.runs_once else None,
         )
 
     def _java_home(self, name: str, variables: dict[str, str]) -> dict[str, str]:

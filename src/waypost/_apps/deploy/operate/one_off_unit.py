@@ -99,6 +99,8 @@ def start_command(
 
         if key == "ExecStart":
             command = value.split()
+        elif key == "ExecStartPost":  # A command is no success of the job.
+            continue
         elif key == "BindPaths" and replica in value:
             options.append(f"--property={_temporary_mount(value)}")
         elif value.startswith(f"{PROXY_PORTS_VARIABLE}="):  # The replica uses its own ports.
