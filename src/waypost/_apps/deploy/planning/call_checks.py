@@ -133,20 +133,21 @@ class CallChecks:
         watches = [watch for (name, _), watch in self._watches.items() if name == step.name]
         return " ".join(str(watch.comparison) for watch in watches if watch.comparison.new.calls)
 
-    def check_accepted(self) -> Waiting[bool]:
-        """Return False if a service fails its calls, now that the whole release runs."""
+    def check_accepted(self) -> Waiting[set[str]]:
+        """Return the services that fail their calls, now that the whole release runs."""
         steps = self._context.plan.steps
         has_changed = any(step.starts_replicas or step.leaving or step.pausing for step in steps)
         # A report covers the calls since the previous one, which may precede the last change.
         since_s = self._clock.now() + REPORT_S if has_changed else -math.inf
         deadline_s = max(since_s, self._clock.now()) + WATCH_S
 
-        do_all_work = True
+        failing = set[str]()
         for step in self._services:
             for version in sorted(set(step.versions.values())):
                 count = yield from self._await_latest(step.name, version, since_s, deadline_s)
-                do_all_work &= self._conclude(step, version, count)
-        return do_all_work
+                if not self._conclude(step, version, count):
+                    failing.add(step.name)
+        return failing
 
     def _conclude(self, step: Step, version: str, count: FailureCount) -> bool:
         """Report a version that fails its calls, and return False if the deploy must fail."""

@@ -31,7 +31,7 @@ class DeployContext(NamedTuple):
     ssh_targets: Sequence[str]  # The value of `--ssh`, for the commands that a message suggests.
     skips_canaries: bool  # Whether the user has given `--now`.
 
-    # Whether the same release has already been accepted by a deploy that then failed.
+    # Whether `--from` repeats a release that has replaced programs in a deploy that failed.
     is_retry: bool
 
     def logs_command(self, name: str) -> str:

@@ -19,7 +19,7 @@ from waypost._apps.deploy.planning.fleet import Fleet, survey_fleet
 from waypost._apps.deploy.planning.plan import Plan, listed, make_plan
 from waypost._apps.deploy.planning.procedures import Releaser
 from waypost._apps.deploy.planning.recognition import recognize, stale_tokens
-from waypost._apps.deploy.planning.record import Shipping, newest_record
+from waypost._apps.deploy.planning.record import Shipping, is_retry, newest_record
 from waypost._apps.deploy.planning.record_writer import RecordWriter
 from waypost._apps.deploy.planning.reporting import (
     ProgressLines,
@@ -76,6 +76,7 @@ class Deploy:
     ) -> None:
         self._reporter = reporter
         self._shown_errors = set[str]()
+        self._unhealthy_before = set[str]()  # The programs whose faults are not this release's.
         self._anyway = options.anyway
         self._shipping = options.shipping
 
@@ -115,7 +116,7 @@ class Deploy:
             timeout_s=options.timeout_s,
             ssh_targets=options.ssh_targets,
             skips_canaries=options.skips_canaries,
-            is_retry=options.shipping is not None and options.shipping.is_retry,
+            is_retry=options.shipping is not None and is_retry(record, folder),
         )
         self._releaser = Releaser(self._context)
         if not (_is_rollback(plan, options) or options.skips_canaries):
@@ -182,6 +183,8 @@ class Deploy:
         self._fleet.lead.prepare_registry(canaries)
 
         try:
+            if not is_retry(self.plan.record, self.plan.attempt.release.folder):
+                self._unhealthy_before = self._releaser.unhealthy_unchanged()
             self._begin()
             if self._fleet.is_removal:
                 self._await_unrecorded_runs()
@@ -240,9 +243,7 @@ class Deploy:
         try:
             self._writer.complete(self._shipping)
             self._end_absent_machines()
-            are_healthy = self._schedule.wait_for(self._releaser.check_doubtful())
-            do_calls_work = self._schedule.wait_for(self._releaser.calls.check_accepted())
-            have_stayed_up = self._releaser.check_started()
+            is_healthy, has_passed = self._final_check()
             is_applied = self._apply_file()
             if skipped := lost_machines.stranded(self._fleet):
                 self._reporter.warning(
@@ -250,12 +251,27 @@ class Deploy:
                     "machine, or with other 'machines'."
                 )
                 return False
-            return is_applied and are_healthy and do_calls_work and have_stayed_up
+            if has_passed and is_applied:
+                self._writer.note_final_check(has_passed=True)
+            return is_healthy and is_applied
         except WaypostError as error:
             self._reporter.warning(
                 f"The release runs, but its file is not applied. {error.message}"
             )
             return False
+
+    def _final_check(self) -> tuple[bool, bool]:
+        """Return whether all programs work, and whether the release is free of blame."""
+        faulty = self._schedule.wait_for(self._releaser.check_doubtful())
+        faulty |= self._schedule.wait_for(self._releaser.calls.check_accepted())
+        have_stayed_up = self._releaser.check_started()
+        has_passed = have_stayed_up and faulty <= self._unhealthy_before
+
+        # If the release worked until this deploy, the cause is elsewhere, such as in a new secret.
+        is_repetition = self.plan.attempt.release.folder == self.plan.record.current
+        if not (has_passed or is_repetition):
+            self._writer.note_final_check(has_passed=False)
+        return have_stayed_up and not faulty, has_passed
 
     def _finish_removal(self) -> bool:
         """Record the application's end, and return True if nothing of it remains in force."""

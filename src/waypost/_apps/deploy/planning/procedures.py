@@ -616,19 +616,29 @@ class Releaser:
         else:
             self._report_kept(step)
 
-    def check_doubtful(self) -> Waiting[bool]:
-        """Return True if the unchanged programs are healthy, now that the others are new."""
+    def unhealthy_unchanged(self) -> set[str]:
+        """Return the programs that start no replica in this deploy, and are unhealthy now."""
+        unhealthy = set[str]()
+        for step in self._plan.steps:
+            if step.kind == "job" or step.starts_replicas:
+                continue
+            if self._obstacle_of(step) and not self._context.is_starting(step, step.unchanged):
+                unhealthy.add(step.name)
+        return unhealthy
+
+    def check_doubtful(self) -> Waiting[set[str]]:
+        """Return the unchanged programs that are unhealthy, now that the others are new."""
         began_s = self._clock.now()
 
-        are_healthy = True
+        unhealthy = set[str]()
         for step in self._doubtful:
             obstacle = yield from self._await_unchanged(step, began_s)
             if obstacle:
-                are_healthy = False
+                unhealthy.add(step.name)
                 self._report_unhealthy(step, obstacle)
             else:
                 self._report_kept(step)
-        return are_healthy
+        return unhealthy
 
     def check_started(self) -> bool:
         """Return True if no replica that this deploy has started and accepted has crashed."""

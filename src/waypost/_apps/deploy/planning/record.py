@@ -7,7 +7,7 @@ items first, so ``bounded`` forgets those first.
 """
 
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -19,6 +19,7 @@ from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import ROUNDS, folder_in, latest_keys
 from waypost._apps.deploy.units import is_shipped
 from waypost._base.protocol.native.applications import (
+    FAILED_RELEASES,
     RECORD_BYTES_MAX,
     ApplicationRecord,
     RecordedProgram,
@@ -63,9 +64,6 @@ class Shipping(NamedTuple):
 
     # Whether the user has asked for `--rollback`, which no later rollback should undo.
     is_rollback: bool
-
-    # Whether the release is the current one, and its deploy failed after it had been accepted.
-    is_retry: bool
 
 
 def newest_record(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:
@@ -164,6 +162,21 @@ def with_success(
     successes.pop(name, None)
     successes[name] = earlier | {key: all_machines}
     return replace(record, successes=successes)
+
+
+def with_failed(record: ApplicationRecord, folders: Collection[str]) -> ApplicationRecord:
+    """Set the accepted releases that a plain rollback skips."""
+    rejections = dict(record.rejections)
+    rejections.pop(FAILED_RELEASES, None)
+    if folders:
+        rejections[FAILED_RELEASES] = tuple(sorted(folders))
+    return replace(record, rejections=rejections)
+
+
+def is_retry(record: ApplicationRecord, folder: str) -> bool:
+    """Return True if a release has replaced programs before, in a deploy that did not succeed."""
+    is_half_deployed = folder in record.unfinished and folder not in record.accepted_folders
+    return is_half_deployed or folder in record.failed_folders
 
 
 def is_superseded(record: ApplicationRecord, machine: str, survey: Survey, name: str) -> bool:
@@ -294,7 +307,7 @@ def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
     folders = {release.folder for release in (*accepted, *failed)}
 
     rejections = {name: versions[-_REJECTIONS_MAX:] for name, versions in record.rejections.items()}
-    return replace(
+    shortened = replace(
         record,
         releases=(*accepted, *failed),
         unfinished=record.unfinished[-count:],
@@ -302,6 +315,7 @@ def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
         successes=_shortened_successes(record, folders, count),
         rejections=_latest(rejections, _NAMES_MAX),
     )
+    return with_failed(shortened, {record.current, *folders}.intersection(record.failed_folders))
 
 
 def _shortened_programs(record: ApplicationRecord, count: int) -> dict[str, RecordedProgram]:

@@ -19,7 +19,7 @@ from waypost._apps.deploy.messages import AcceptedVersion, Survey
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import with_round
 from waypost._apps.deploy.planning.plan import Plan
-from waypost._apps.deploy.planning.record import Shipping, bounded, with_success
+from waypost._apps.deploy.planning.record import Shipping, bounded, with_failed, with_success
 from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.application_requests import validate_put_application
 from waypost._base.protocol.native.applications import (
@@ -36,7 +36,7 @@ from waypost.errors import WaypostError
 
 
 class RecordWriter:
-    """The record as one deploy changes it. Each public method writes its changes at once.
+    """The record as one deploy changes it. Most methods write their changes at once.
 
     A deploy calls the methods in this order:
 
@@ -51,7 +51,7 @@ class RecordWriter:
        - ``finish_step`` forgets the placements on the machines that it has left.
 
     4. ``complete`` accepts the release, and retires the placements on all absent machines.
-    5. ``close`` records the end of the deploy.
+    5. ``close`` records the end of the deploy, with the result of ``note_final_check``.
 
     Attributes:
         number: The number of this deploy.
@@ -135,8 +135,12 @@ class RecordWriter:
         release = self._plan.attempt.release
         releases = self.record.releases
         is_removal = self._fleet.is_removal
-        if shipping and not shipping.is_rollback and release.folder != self.record.current:
-            release = replace(release, previous=self.record.current)
+        is_other = release.folder not in (self.record.current, self.record.last_good)
+        is_successor = shipping is not None and not shipping.is_rollback and is_other
+        if is_successor:
+            release = replace(release, previous=self.record.last_good)
+        if not is_removal and (is_successor or not release.is_accepted):
+            self.note_final_check(has_passed=False)  # The deploy may not live to make that check.
 
         if release.is_accepted:
             releases = tuple(release if own.folder == release.folder else own for own in releases)
@@ -155,6 +159,14 @@ class RecordWriter:
             variables=shipping.variables if shipping else "",
         )
         self._write()
+
+    def note_final_check(self, *, has_passed: bool) -> None:
+        """Let the next write say whether a plain rollback may return to this release."""
+        folder = self._plan.attempt.release.folder
+        failed = set(self.record.failed_folders)
+        self.record = with_failed(
+            self.record, failed - {folder} if has_passed else failed | {folder}
+        )
 
     def end_tokens(self, names: Iterable[str]) -> None:
         """Revoke the tokens of some programs on the absent machines where they are retired."""

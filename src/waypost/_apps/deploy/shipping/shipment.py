@@ -102,8 +102,7 @@ class Shipment:
 
         # A plain rollback is marked once it has its target, so that a retry has the same one.
         if not options.is_dry and (to or not is_rollback):
-            for machine in machines:
-                machine.note_attempt()
+            _on_each(self._machines, lambda _, machine: machine.note_attempt())
 
         history = self._lead.history()
         if history is None:
@@ -115,9 +114,6 @@ class Shipment:
             safeguards.check_origin(self._record, project.origin)
 
         self._key = self._choose_key(history)
-        earlier = self._unfinished.return_to if self._unfinished else ""
-        # The current release, unless its command failed after it had been accepted.
-        self._last_success = earlier or self._record.current
 
         # The hash of the `--env-file` that is in force once the release is recorded.
         self._variables_hash = self._record.variables
@@ -148,8 +144,7 @@ class Shipment:
             self._use_variables(self._project.text)
             self._ship(self._select_files())
 
-        is_retry = self._folder == self._record.current != self._last_success
-        shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback, is_retry)
+        shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback)
         options = self._options._replace(shipping=shipping)
         deploy = Deploy(list(self._machines.values()), self._folder, self._reporter, options)
 
@@ -272,7 +267,7 @@ class Shipment:
             note = f"The target is {title}."
             if self._folder == self._record.current and not self._to:
                 note = f"The target is {title}, because the latest command did not succeed."
-                if previous := _previous_release(self._record):
+                if previous := self._record.previous_good:
                     note += f" The one before it is {PurePosixPath(previous).name}, for --to."
             self._reporter.note(note)
             self._mark_unfinished(return_to=self._folder)
@@ -280,7 +275,7 @@ class Shipment:
 
     def _idle_rollback(self) -> Rejected:
         advice = "No earlier release is known. Check out the files that you want, and deploy them."
-        if previous := _previous_release(self._record):
+        if previous := self._record.previous_good:
             advice = f"To go further back, run: {self._rollback_command(previous)}"
         return Rejected(
             f"This rollback would change nothing, because {PurePosixPath(self._folder).name} "
@@ -326,7 +321,7 @@ class Shipment:
 
     def _ship(self, files: Selection) -> None:
         name = self._name_release(f"{files.digest} {self._lead.build_hash(self._key)}")
-        self._mark_unfinished(return_to=self._last_success)
+        self._mark_unfinished(return_to=self._record.last_good)
 
         will_build = bool(self._project.configuration.release.build)
         if not self._options.is_dry:
@@ -450,7 +445,7 @@ class Shipment:
 
     def _advise(self, record: ApplicationRecord) -> None:
         """Say how to undo a failed command, and those that have failed before it."""
-        last = self._last_success
+        last = self._record.last_good
         if self._is_rollback or self._options.is_dry or not last:
             return
 
@@ -493,25 +488,29 @@ def _rollback_target(record: ApplicationRecord, unfinished: Unfinished | None, t
     if not record.current:
         raise Rejected(f"No deploy of {record.source} has succeeded. Deploy it without --rollback.")
 
+    names = ", ".join(PurePosixPath(folder).name for folder in kept_releases(record))
     if to:
         for release in reversed(record.releases):
             if release.is_accepted and to in (release.folder, PurePosixPath(release.folder).name):
                 return release.folder
-        names = ", ".join(PurePosixPath(folder).name for folder in kept_releases(record))
         raise Rejected(f"{record.source} has no accepted release {to!r}. Choose from {names}.")
 
-    if unfinished:
-        return unfinished.return_to or record.current
-    if record.deploy > record.completed:
-        return record.current
+    if unfinished and unfinished.return_to not in ("", *record.failed_folders):
+        return unfinished.return_to
 
-    previous = _previous_release(record)
-    if not previous:
+    has_failed = unfinished is not None or record.deploy > record.completed
+    if target := record.last_good if has_failed else record.previous_good:
+        return target
+
+    if record.failed_folders:
         raise Rejected(
-            f"No release is known from before the current one of {record.source}. Check out the "
-            "files that you want, and deploy them without --rollback."
+            f"No release from before the current one of {record.source} is known to work. Deploy "
+            f"a fix, or add --to with one of {names}."
         )
-    return previous
+    raise Rejected(
+        f"No release is known from before the current one of {record.source}. Check out the "
+        "files that you want, and deploy them without --rollback."
+    )
 
 
 def _still_unfinished(record: ApplicationRecord, mark: Unfinished | None) -> Unfinished | None:
@@ -552,10 +551,6 @@ def _placements(record: ApplicationRecord) -> set[tuple[str, str, str, int]]:
             placement = record.programs[name].machines[machine]
             placements.add((machine, name, placement.version, placement.replicas))
     return placements
-
-
-def _previous_release(record: ApplicationRecord) -> str:
-    return next((each.previous for each in record.releases if each.folder == record.current), "")
 
 
 def _env_paths(project: Project, earlier: Sequence[str]) -> tuple[str, ...]:

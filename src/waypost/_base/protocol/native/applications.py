@@ -44,6 +44,9 @@ WRITE_INTERVAL_S: Final = 30.0
 # The hexadecimal digits that end a version. They are a hash of the program's definition.
 VERSION_DIGITS: Final = 6
 
+# The entry of a record's `rejections` that lists releases, which every cluster version can store.
+FAILED_RELEASES: Final = "/releases"
+
 _DEPLOYED_VERSION: Final = re.compile(rf".+-[0-9a-f]{{{VERSION_DIGITS}}}")
 
 # The id of a machine or a record, where it comes from a machine that may be compromised.
@@ -104,10 +107,10 @@ class RecordedRelease(msgspec.Struct, frozen=True, kw_only=True):
     """A release folder that a deploy has tried to run, with or without success."""
 
     folder: str
-    is_accepted: bool = False  # Whether a deploy of the folder has succeeded.
+    is_accepted: bool = False  # Whether a deploy of the folder has had all its programs accepted.
     # The edition of the folder's contents. It grows when a deploy finds the files changed.
     revision: int = 0
-    # The folder that was current when `--from` deployed this one, apart from rollbacks.
+    # The record's `last_good` when `--from` deployed this folder, apart from rollbacks.
     previous: Annotated[str, since(V2)] = ""
 
 
@@ -145,7 +148,7 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     # otherwise the release folder. Example: `{"migrate": {"version 3": ("m1",)}}`. The deploy's
     # `job_rounds` describes what a rollback or a removal adds.
     successes: dict[str, dict[str, tuple[str, ...]]] = {}
-    # The latest versions of each service whose rejection a deploy has seen.
+    # The latest versions of each service whose rejection a deploy has seen, and `failed_folders`.
     rejections: dict[str, tuple[str, ...]] = {}
     # A random text that tells this record from another cluster's record of the same source.
     id: Annotated[str, since(V2)] = ""
@@ -158,6 +161,27 @@ class ApplicationRecord(msgspec.Struct, frozen=True, kw_only=True):
     def accepted_folders(self) -> list[str]:
         """The accepted releases, in the order of their first acceptance."""
         return [release.folder for release in self.releases if release.is_accepted]
+
+    @property
+    def failed_folders(self) -> tuple[str, ...]:
+        """The accepted releases that have not passed the checks at the end of their deploy."""
+        return self.rejections.get(FAILED_RELEASES, ())
+
+    @property
+    def last_good(self) -> str:
+        """The current release, or ``previous_good`` if the current one has failed."""
+        return self.previous_good if self.current in self.failed_folders else self.current
+
+    @property
+    def previous_good(self) -> str:
+        """The nearest release before the current one that has not failed, or "" if none is."""
+        previous = {release.folder: release.previous for release in self.releases}
+
+        # Each link is followed once, because deploys of earlier releases can form a circle.
+        folder = previous.pop(self.current, "")
+        while folder in self.failed_folders:
+            folder = previous.pop(folder, "")
+        return "" if folder == self.current else folder
 
     @property
     def is_removed(self) -> bool:

@@ -96,6 +96,8 @@ class ApplicationHealth(msgspec.Struct, frozen=True):
     """The name of the current release, or "" if there is none."""
     releases: list[str] = []
     """The names of the latest accepted releases, newest first, for ``--rollback --to``."""
+    last_good_release: str = ""
+    """The current release, or the one before it if its deploy has failed, or else ""."""
 
 
 class ApplicationList(msgspec.Struct, frozen=True):
@@ -110,6 +112,7 @@ class ApplicationList(msgspec.Struct, frozen=True):
 def kept_releases(record: ApplicationRecord) -> list[str]:
     """Return the folders that the machines keep for a rollback, newest first."""
     accepted = [release.folder for release in reversed(record.releases) if release.is_accepted]
-    previous = [release.previous for release in record.releases if release.folder == record.current]
-    folders = *accepted[:_KEPT_RELEASES], record.current, *previous
+    good = [folder for folder in accepted if folder not in record.failed_folders]
+    latest = *accepted[:_KEPT_RELEASES], *good[:_KEPT_RELEASES]
+    folders = *latest, record.current, record.previous_good
     return list(dict.fromkeys(filter(None, folders))) if record.current else []

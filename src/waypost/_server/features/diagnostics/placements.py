@@ -128,6 +128,7 @@ class _Comparison:
             is_unfinished,
             release=PurePosixPath(self._record.current).name,
             releases=[PurePosixPath(folder).name for folder in kept_releases(self._record)],
+            last_good_release=PurePosixPath(self._record.last_good).name,
         )
 
     def _is_declared(self, program: RecordedProgram) -> bool:
