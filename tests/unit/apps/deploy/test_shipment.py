@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -560,6 +561,27 @@ def test_refused_dry_run_does_not_count_as_failed(team: Team) -> None:
     assert team.deploy(rollback=True)
 
     assert team.code == {"a"}
+
+
+@pytest.mark.parametrize("full", ["m1", "m2", "m1 m2"])
+@pytest.mark.parametrize("flags", [{}, {"restarted": ["api"]}, {"is_removal": True}])
+def test_deploy_on_a_full_disk_counts_as_failed(
+    team: Team, full: str, flags: dict[str, Any]
+) -> None:
+    team.ship("a", env=SECRETS)
+    team.ship("b")
+    team.write("c")
+    team.fleet.full_disks = set(full.split())
+    with suppress(Rejected):
+        assert not team.deploy(**flags)
+    team.fleet.full_disks = set()
+    for host in team.fleet.hosts.values():
+        host.boot()
+
+    with suppress(Rejected):
+        team.deploy(rollback=True)
+
+    assert team.code == {"b"}
 
 
 def test_rollback_goes_only_to_an_accepted_release(team: Team) -> None:

@@ -133,10 +133,16 @@ class Receiver(Machine):
         systemd_host.write_file(self._state.directory / "key", key, 0o600)
 
     def note_attempt(self) -> None:
-        """Count this command as failed until it succeeds. A failed deploy keeps its way back."""
-        earlier = self._unfinished()
-        if earlier is None or earlier.return_to == earlier.target:
-            self.mark_unfinished(Unfinished())
+        """Count this command as failed until it succeeds, even if the disk is full."""
+        self._state.create_private_directory()
+        try:
+            # A further name for a file needs neither a free block nor a free inode.
+            self._attempt_file.hardlink_to(self._state.directory / "format")
+        except OSError:  # It exists, this is the first deploy, or the file system has no links.
+            self._attempt_file.touch(0o600)
+
+        self._unfinished_file.unlink(missing_ok=True)
+        sync_to_disk(self._state.directory)
 
     def mark_unfinished(self, unfinished: Unfinished | None) -> None:
         """Store the command that has begun, or forget it."""
@@ -144,8 +150,9 @@ class Receiver(Machine):
         if unfinished is not None:
             self._state.create_private_directory()
             systemd_host.write_file(file, msgspec.json.encode(unfinished), 0o600)
-        elif file.exists():
-            file.unlink()
+        elif self._unfinished():
+            self._attempt_file.unlink(missing_ok=True)
+            file.unlink(missing_ok=True)
             sync_to_disk(file.parent)
 
     def env_paths(self) -> list[str]:
@@ -266,9 +273,14 @@ class Receiver(Machine):
     def _unfinished_file(self) -> Path:
         return self._state.directory / "unfinished.json"
 
+    @property
+    def _attempt_file(self) -> Path:
+        return self._state.directory / "attempt"
+
     def _unfinished(self) -> Unfinished | None:
-        file = self._unfinished_file
-        return msgspec.json.decode(file.read_bytes(), type=Unfinished) if file.exists() else None
+        if self._unfinished_file.exists():
+            return msgspec.json.decode(self._unfinished_file.read_bytes(), type=Unfinished)
+        return Unfinished() if self._attempt_file.exists() else None
 
     def _set_built(self, *, is_built: bool) -> None:
         assert self._shipped is not None
