@@ -4,6 +4,7 @@ Everything else is real, from the release folder to the text of the units. Only 
 how the command is built, so that the tests depend on nothing but its behavior.
 """
 
+import errno
 import re
 import subprocess
 import sys
@@ -102,6 +103,7 @@ class Registry:
     async def clear(self, *, anyway: bool) -> None:
         self._receive("clear", anyway)
         self.tokens.clear()
+        self.shares.clear()
 
     async def members(self) -> tuple[str, ...]:
         return ()
@@ -254,10 +256,18 @@ class _Connection:
             self._host.fleet.before_request(self._host)
             with suppress(_Cut):
                 if self._host.is_on and self._host.is_reachable and self._host.has_process:
-                    return getattr(self._machine, method)(*arguments)
+                    return self._respond(method, arguments)
             raise Lost(f"{self._host.name}: The connection has ended.")
 
         return call
+
+    def _respond(self, method: str, arguments: Sequence[object]) -> Any:
+        try:
+            return getattr(self._machine, method)(*arguments)
+        except OSError as error:
+            if error.errno != errno.ENOSPC:
+                raise
+            raise Rejected(f"{self._host.name}: {error}.") from None
 
     def close(self) -> None:
         """End the machine's input, after which its process exits."""
@@ -275,10 +285,12 @@ class Fleet:
         events: The starts and the stops in the latest deploy.
         times_s: The time of each event.
         output: The lines of the latest deploy. Those of its progress begin with the time.
-        after: The function to call after an event.
+        after: The function to call after an event, or after a result such as "not healthy".
         kill_at: The number of the request before which the command is killed.
         cut_at: The number of the operation before which ``cut`` strikes its machine.
         cut: What happens to that machine.
+        full_disks: The machines on which no file can be written.
+        fill_at: The number of the operation before which its machine's disk becomes full.
         unreadable: A path that the users of the programs cannot read. Waypost is below /opt.
     """
 
@@ -303,6 +315,8 @@ class Fleet:
         self.kill_at = -1
         self.cut_at = -1
         self.cut: Callable[[Host], None] = Host.cut_power
+        self.full_disks = set[str]()
+        self.fill_at = -1
         self.unreadable = "/nothing"
         self.build = "1.0.0"
         self.journal = ["Starting", "Traceback"]
@@ -429,6 +443,9 @@ class Fleet:
         subject = f"{program} {version}".strip()
         self.note(f"{subject}: {result}. {why}".strip())
 
+        if result in self.after:
+            self.after.pop(result)()
+
     def progress(self, text: str) -> None:
         self.note(f"[{self.elapsed_s:g} s] {text}")
 
@@ -538,6 +555,8 @@ class Fleet:
     def _before_operation(self, text: str) -> None:
         self.current.operations.append(self.plain(text))
         self.counts["operations"] += 1
+        if self.counts["operations"] == self.fill_at:
+            self.full_disks.add(self.current.name)
         if self.counts["operations"] == self.cut_at:
             self.cut(self.current)
             raise _Cut
@@ -560,5 +579,8 @@ class Fleet:
             return
 
         self._before_operation(f"write {path.name}")
+        if self.current.name in self.full_disks:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
         path.write_bytes(content)
         self.current.permissions[self.plain(path.name)] = (mode, group)
