@@ -313,7 +313,7 @@ def test_values_of_half_a_deploy_are_never_undone_silently(
 
     assert team.code == {"a"}
     assert (_in_use(team.fleet.m1, "api"), _in_use(team.fleet.m2, "web")) == in_use
-    assert any("failed: P of api." in line for line in team.fleet.output)
+    assert any("machine: P of api." in line for line in team.fleet.output)
     for restarted in (), ("api",):
         with pytest.raises(Rejected, match=r" P\b.*--env-file"):
             team.deploy(restarted=restarted)
@@ -370,6 +370,43 @@ def test_machine_that_has_missed_a_change_needs_the_file(team: Team) -> None:
 
     with pytest.raises(Rejected, match=r"missed a change.*--env-file"):
         team.deploy()
+
+
+def test_machine_that_returns_with_an_old_secret_is_named(team: Team) -> None:
+    second = SECRETS.replace("first", "second")
+    team.ship("a", IN_ORDER, SECRETS)
+    team.fleet.after[f"start api {_current(team)} m1"] = team.fleet.m2.cut_power
+    assert not team.deploy(second)  # Both machines have stored the file, but web does not use it.
+    team.write("a", API)
+    assert team.deploy(second, hosts="m1", without=["m2"]), team.fleet.output
+    team.fleet.m2.boot()
+    team.write("a", IN_ORDER)
+
+    with pytest.raises(Rejected, match=r"is behind.*KEY of web.*--env-file"):
+        team.deploy()
+
+    assert team.deploy(second), team.fleet.output
+    assert "second-key" in _in_use(team.fleet.m2, "web")
+
+
+def test_stale_first_machine_gets_the_variables_after_a_restore(team: Team) -> None:
+    second = SECRETS.replace("first", "second")
+    team.fleet.m2.has_node = True
+    team.fleet.m2.grants = None
+    team.ship("a", env=SECRETS)
+    backup = team.fleet.registry.record
+    team.fleet.m1.cut_power()
+    team.write("a", WEB)
+    assert team.deploy(second, hosts="m2", without=["m1"]), team.fleet.output
+    team.fleet.m1.boot()
+    team.fleet.registry.record = backup
+    team.write("a")
+
+    with pytest.raises(Rejected, match=r"missed a change.*--env-file"):
+        team.deploy()
+
+    assert team.deploy(second), team.fleet.output
+    assert "second-password" in _in_use(team.fleet.m1, "api")
 
 
 # Rollbacks

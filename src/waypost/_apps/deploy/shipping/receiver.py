@@ -200,15 +200,12 @@ class Receiver(Machine):
         except Invalid as error:
             raise Invalid(f"{DEFAULT_FILE}: build: {error.message}") from None
 
-        kept, differences = ({}, []) if share else self._running_values(in_force)
+        kept, differences = ({}, {}) if share else self._running_values(in_force)
         if differences and in_force and not is_rollback:
-            raise Rejected(
-                f"A deploy that failed has changed {', '.join(differences)}, and this one would "
-                f"undo that. {_PASS_FILE}"
-            )
+            raise self._mixed_values_error(differences, in_force)
         names = tuple(sorted(self._share.names))
         self._shipped = Shipped(values, names, kept=kept if is_rollback else {})
-        return differences if is_rollback else []
+        return list(differences) if is_rollback else []
 
     def forgo_variables(self) -> None:
         """Choose no variables, for a removal."""
@@ -318,11 +315,28 @@ class Receiver(Machine):
         saved = self._state.saved_file(name, accepted.version, "env")
         return read_saved(saved, {}) if saved.exists() else {}
 
-    def _running_values(self, in_force: str) -> tuple[dict[str, dict[str, str]], list[str]]:
-        """Return each program's own variables, and those that differ from the application's."""
+    def _mixed_values_error(self, differences: dict[str, Path], in_force: str) -> Rejected:
+        newer = [
+            what for what, file in differences.items() if self._shares.predates(in_force, file)
+        ]
+        if newer:
+            return Rejected(
+                f"A deploy that failed has changed {', '.join(newer)}, and this one would undo "
+                f"that. {_PASS_FILE}"
+            )
+        return Rejected(
+            f"This machine is behind, and still has an old value for {', '.join(differences)}. "
+            f"{_PASS_FILE}"
+        )
+
+    def _running_values(self, in_force: str) -> tuple[dict[str, dict[str, str]], dict[str, Path]]:
+        """Return each program's own variables, and those that differ from the application's.
+
+        The latter have the form "KEY of api", each with the file in which the program's value is.
+        """
         stored = self._share.values if in_force else {}
         kept = dict[str, dict[str, str]]()
-        differences = list[str]()
+        differences = dict[str, Path]()
 
         for name, accepted in self._files.accepted().items():
             file = self._state.saved_file(name, accepted.version, "env")
@@ -337,7 +351,7 @@ class Receiver(Machine):
             kept[name] = {key: value for key, value in merged.items() if value is not None}
             if in_force or is_shipped(accepted.folder):
                 changed = sorted(key for key, value in own.items() if value != stored.get(key))
-                differences += [f"{key} of {name}" for key in changed]
+                differences |= {f"{key} of {name}": file for key in changed}
         return kept, differences
 
     def _build_variables(self) -> dict[str, str]:

@@ -108,12 +108,19 @@ class Shipment:
         if history is None:
             raise lead_without_node(names[0])
         safeguards.check_cluster_version(history.state)
-        self._record = _record_in(history, project.source)
+
+        # Only a machine with a node knows the first machine's key, and only it can be trusted.
+        trusted = {self._lead: history}
+        for machine in machines[1:]:
+            if (own := machine.history()) and own.key == history.key:
+                trusted[machine] = own
+
+        self._record = _record_in(list(trusted.values()), project.source)
         self._unfinished = _still_unfinished(self._record, history.unfinished)
         if not options.is_same_application:
             safeguards.check_origin(self._record, project.origin)
 
-        self._key = self._choose_key(history)
+        self._key = self._choose_key(trusted)
 
         # The hash of the `--env-file` that is in force once the release is recorded.
         self._variables_hash = self._record.variables
@@ -148,7 +155,7 @@ class Shipment:
         options = self._options._replace(shipping=shipping)
         deploy = Deploy(list(self._machines.values()), self._folder, self._reporter, options)
 
-        # The deploy also consults the other machines' copies of the record.
+        # If the machines' copies belong to different records, the deploy may choose another one.
         known = self._record
         if (deploy.record.variables, deploy.record.current) != (known.variables, known.current):
             raise Rejected(
@@ -193,16 +200,12 @@ class Shipment:
 
     # Before the deploy
 
-    def _choose_key(self, history: History) -> str:
+    def _choose_key(self, trusted: dict[Receiver, History]) -> str:
         """Return the key for hashes, and leave the machines with no other one."""
-        # A stored key outlives a rotation. Only a machine with a node knows the lead's own key.
-        stored = dict[Receiver, str]()
-        for machine in self._machines.values():
-            own = history if machine is self._lead else machine.history()
-            if own and own.key == history.key and own.stored_key:
-                stored[machine] = own.stored_key
+        # A stored key outlives a rotation.
+        stored = {machine: own.stored_key for machine, own in trusted.items() if own.stored_key}
 
-        key = next(iter(stored.values()), history.key)
+        key = next(iter(stored.values()), trusted[self._lead].key)
         if len(set(stored.values())) > 1 and self._record.current:
             with suppress(WaypostError):  # A machine may lack the release or its variables.
                 key = self._key_of_current_release()
@@ -241,8 +244,8 @@ class Shipment:
 
         if differences:
             self._reporter.warning(
-                f"These keep the values from a deploy that failed: {listed(differences)}. To "
-                "give all programs the same ones, deploy with --env-file."
+                "These keep other values, because a deploy has failed or has missed their machine: "
+                f"{listed(differences)}. To give all programs the same, deploy with --env-file."
             )
 
     def _reuse_release(self) -> None:
@@ -562,13 +565,14 @@ def _env_paths(project: Project, earlier: Sequence[str]) -> tuple[str, ...]:
     return tuple(sorted(paths))
 
 
-def _record_in(history: History, source: str) -> ApplicationRecord:
-    """Return the registry's record, repaired from the first machine's copy as a deploy does."""
-    stored = history.state.record or ApplicationRecord(source=source)
-    if history.copy is None:
-        return stored
-    is_foreign = stored.id and history.copy.id and stored.id != history.copy.id
-    return history.copy if is_foreign else repaired(stored, [history.copy])
+def _record_in(histories: list[History], source: str) -> ApplicationRecord:
+    """Return the registry's record, repaired from the machines' copies as a deploy does."""
+    stored = histories[0].state.record or ApplicationRecord(source=source)
+    copies = [history.copy for history in histories if history.copy]
+
+    is_foreign = stored.id and copies and all(copy.id not in ("", stored.id) for copy in copies)
+    first = copies[0] if is_foreign else stored
+    return repaired(first, [copy for copy in copies if not first.id or copy.id in ("", first.id)])
 
 
 def _on_each[T](
