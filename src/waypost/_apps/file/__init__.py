@@ -14,6 +14,7 @@ A program's table takes three forms:
    is the same on every machine.
 3. ``local_programs`` fills in the variables of one machine, also from ``.env`` (``env_file``),
    which gives a ``LocalProgram``. ``program_checks`` tests whether that can start here.
+   ``shell_scripts`` fills in the command, and keeps the values out of a shell's script.
 
 Invariant: No module reads ``os.environ``. A deploy runs in root's shell, and must instead see the
 variables of each program's unit.

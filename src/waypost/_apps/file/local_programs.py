@@ -36,6 +36,7 @@ from waypost._apps.file.programs import (
 )
 from waypost._apps.file.saved_variables import is_saved, read_saved
 from waypost._apps.file.schedules import check_schedule
+from waypost._apps.file.shell_scripts import ExpandedCommand, expanded_command
 from waypost._apps.file.upstreams import names_a_service, outside_host, services_of_upstreams
 from waypost._apps.file.variables import Environment
 from waypost._apps.proxy.outbound.upstreams import services_in
@@ -262,9 +263,12 @@ class LocalProgram(FileProgram, frozen=True, kw_only=True):
             env[name] = scope.adding(env).expand(f"env.{name}", str(text))
         return env
 
-    def expanded_command(self, environment: Environment) -> tuple[str, ...]:
+    def expanded_command(self, environment: Environment) -> ExpandedCommand:
         scope = _Scope(self, self.from_env_file, environment)
-        return tuple(scope.expand("command", word) for word in self.command)
+        try:
+            return expanded_command(self.command, scope.values, self.env_name)
+        except Invalid as error:
+            raise self.invalid("command", error.message) from None
 
 
 def on_this_machine(

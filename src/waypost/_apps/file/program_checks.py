@@ -9,7 +9,7 @@ from typing import Final
 
 from waypost._apps.file.local_programs import LocalProgram, on_this_machine, port_in_table
 from waypost._apps.file.options import value_of
-from waypost._apps.file.programs import FileProgram, unquoted_variables
+from waypost._apps.file.programs import FileProgram, unquoted_variables, variables_in
 from waypost._apps.file.variables import Environment, expanded
 from waypost._base.os.executables import fault_of
 from waypost._client.settings.extras import require_proxy
@@ -73,7 +73,7 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
         known["STATE_DIRECTORY"] = str(program.data_folder)
     known |= program.upstreams
     known |= program.expanded_env(known)
-    name = program.expanded_command(known)[0]
+    name = program.expanded_command(known).words[0]
 
     if not program.is_built:
         return None
@@ -98,16 +98,16 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
 
 
 def ambiguous_word(program: LocalProgram, environment: Environment) -> str:
-    """Return an error's text if a shell would split a word of the command, or else "".
+    """Return an error's text if a value in the command may be more than one text, or else "".
 
     Such a program can start, so this must not stop a unit or a rollback.
     """
+    if error := value_as_code(program, environment):
+        return error
     if not isinstance(program.table.command, str):
         return ""
 
-    # The values that are known only at the start, such as $PORT, have no spaces.
-    known = {**dict.fromkeys(program.variable_names, ""), **program.from_env_file, **environment}
-    known |= program.expanded_env(known)
+    known = _known_before_start(program, environment)
     for word in unquoted_variables(program.table.command):
         if len(expanded(word, known).split()) > 1:
             return program.invalid(
@@ -116,6 +116,21 @@ def ambiguous_word(program: LocalProgram, environment: Environment) -> str:
                 f"\"{word}\" with the quotes. For several, write sh -c 'exec PROGRAM {word} ...'.",
             ).message
     return ""
+
+
+def value_as_code(program: LocalProgram, environment: Environment) -> str:
+    """Return an error's text if a shell in the command could run a value as code, or else ""."""
+    refusal = program.expanded_command(_known_before_start(program, environment)).refusal
+    return program.invalid("command", refusal).message if refusal else ""
+
+
+def _known_before_start(program: LocalProgram, environment: Environment) -> dict[str, str]:
+    # The values that are known only at the start, such as $PORT, have no special characters.
+    names = program.variable_names | variables_in(program.command)
+    known = {**dict.fromkeys(names, ""), **program.from_env_file, **environment}
+    known["PWD"] = str(program.directory)
+    known |= program.upstreams
+    return known | program.expanded_env(known)
 
 
 def fixed_ports(program: LocalProgram, *, is_local: bool = False) -> Iterator[tuple[str, int]]:

@@ -5,7 +5,7 @@ The syntax is the part of the POSIX shell's that Compose also has: ``$NAME``, ``
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import Final
 
 from waypost.errors import Invalid
@@ -57,8 +57,17 @@ def check_syntax(text: str) -> None:
     expanded(text, dict.fromkeys(names_in(text), ""))
 
 
-def expanded(text: str, known: Environment, env_file: str = ENV_FILE) -> str:
-    """Replace the variables in a text, or raise ``Invalid`` if one has no value."""
+def expanded(
+    text: str,
+    known: Environment,
+    env_file: str = ENV_FILE,
+    replacement: Callable[[str, str], str] = lambda _name, value: value,
+) -> str:
+    """Replace the variables in a text, or raise ``Invalid`` if one has no value.
+
+    ``replacement`` returns the text for a variable's name and value. A default is no value, but a
+    part of the text.
+    """
 
     def value_of(match: re.Match[str]) -> str:
         name = match["name"]
@@ -67,7 +76,9 @@ def expanded(text: str, known: Environment, env_file: str = ENV_FILE) -> str:
 
         rest = match["rest"] or ""
         if rest.startswith(":-"):
-            return known.get(name) or expanded(_default_of(match), known, env_file)
+            if known.get(name):
+                return replacement(name, known[name])
+            return expanded(_default_of(match), known, env_file, replacement)
 
         alternatives = f"write ${{{name}:-DEFAULT}}, or $$ for a literal $."
         if rest:
@@ -75,7 +86,7 @@ def expanded(text: str, known: Environment, env_file: str = ENV_FILE) -> str:
         if name not in known:
             problem = f"The variable ${name} is not set."
             raise Invalid(f"{problem} Set it, add it to {env_file}, {alternatives}")
-        return known[name]
+        return replacement(name, known[name])
 
     return REFERENCE.sub(value_of, text)
 

@@ -29,6 +29,7 @@ from waypost.errors import Invalid
 lazy from waypost._apps.file import environments
 lazy from waypost._apps.file.files import read_program
 lazy from waypost._apps.file.local_programs import LocalProgram, on_this_machine, port_in_table
+lazy from waypost._apps.file.program_checks import value_as_code
 lazy from waypost._apps.file.programs import FileProgram
 lazy from waypost._apps.supervisor.runs import Recorder
 lazy from waypost._apps.supervisor.standing import may_start
@@ -114,8 +115,12 @@ def run(
 
     with _recording_errors(written, {**flags, **connection}, confirmation):
         program = _on_this_machine(written, flags)
-    if command:
-        program = replace(program, command=command)
+        if command:
+            program = replace(program, command=command)
+
+        # A deploy checks each new release, and a unit that it has accepted must start again.
+        if confirmation is None and (error := value_as_code(program, os.environ)):
+            raise Invalid(error, field="command")
 
     service = name if written.kind == "service" else None  # A worker or a job is not registered.
     options = {**program.options, **connection}

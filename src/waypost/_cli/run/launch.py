@@ -142,7 +142,9 @@ def prepare_launch(
         env |= program.expanded_env(os.environ | env)
         # The file may have replaced PYTHONPATH, so put the folder of our sitecustomize back.
         env["PYTHONPATH"] = python_path(env["PYTHONPATH"])
-        command = program.expanded_command(os.environ | env)
+        expanded = program.expanded_command(os.environ | env)
+        command = expanded.words
+        env |= expanded.env
         directory = program.directory
 
     # A file lists the services that a program calls by name. Flags show only its upstreams.

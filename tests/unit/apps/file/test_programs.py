@@ -49,7 +49,7 @@ def test_shell_syntax_is_refused(command: str) -> None:
     [("';'", ";"), (r"\;", ";"), ('"a && $(b)"', "a && $(b)"), ("${A:-b; c}", "b; c")],
 )
 def test_quoted_syntax_is_an_argument(command: str, argument: str) -> None:
-    assert _local(f"command = '''a {command} '''").expanded_command({}) == ("a", argument)
+    assert _local(f"command = '''a {command} '''").expanded_command({}).words == ("a", argument)
 
 
 @pytest.mark.parametrize(
