@@ -79,6 +79,8 @@ OUTAGE_WAIT_S: Final = 0.2
 # Whether a wait for a connection raises an error once every address has failed.
 GiveUp = Literal["always", "if_never_connected", "never"]
 
+_AttemptTask = asyncio.Task[NodeConnection | Exception]
+
 
 class ChannelListener(Protocol):
     """Receives connection events from a ``Channel``."""
@@ -140,7 +142,7 @@ class Channel:
             self._failover.recall(known, former_members(options.registry))
         self._remembered = set(self._failover.addresses).difference(self._given)
 
-        self._attempts: dict[asyncio.Task[NodeConnection], Address] = {}
+        self._attempts: dict[_AttemptTask, Address] = {}
 
         self._silence = RegistrySilence()
         self._hello_s = SILENCE_S  # That of the latest connection. Until then, any is possible.
@@ -393,24 +395,27 @@ class Channel:
         if self.is_starting and is_last and is_plaintext:
             attempt = replace(attempt, timeout_factor=2)
 
-        task = asyncio.create_task(self._make_attempt(attempt), name="waypost attempt")
+        task = start_task("attempt", partial(self._make_attempt, attempt))
         self._attempts[task] = attempt.address
 
-    async def _make_attempt(self, attempt: Attempt) -> NodeConnection:
+    async def _make_attempt(self, attempt: Attempt) -> NodeConnection | Exception:
         await asyncio.sleep(attempt.wait_ms / 1000)
-        return await self._open_connection(attempt.address, attempt.timeout_factor)
-
-    def _finish_attempt(self, task: asyncio.Task[NodeConnection]) -> NodeConnection | None:
-        address = self._attempts.pop(task)
         try:
-            return task.result()
-        except WaypostError as error:
-            self._note_failed_attempt(address, error)
+            return await self._open_connection(attempt.address, attempt.timeout_factor)
+        except Exception as error:  # noqa: BLE001  (``_finish_attempt`` raises an unexpected one)
+            return error
+
+    def _finish_attempt(self, task: _AttemptTask) -> NodeConnection | None:
+        address = self._attempts.pop(task)
+        result = task.result()
+        if isinstance(result, WaypostError):
+            self._note_failed_attempt(address, result)
             return None
-        except Exception as error:
-            self._failover.failed(address, repr(error))
+        if isinstance(result, Exception):
+            self._failover.failed(address, repr(result))
             self._notify_waiters()
-            raise
+            raise result
+        return result
 
     def _note_failed_attempt(self, address: Address, error: WaypostError) -> None:
         is_busy = isinstance(error, SlowHandshake)
@@ -421,8 +426,8 @@ class Channel:
         if isinstance(error, TokenExpired) and not has_warned:
             log.warning(with_cause("Cannot connect to the registry", error))
         # Another registry at one address must not hide the refusal of this one.
-        is_other_registry = isinstance(error, WrongRegistry) and not self.is_turned_away
-        if isinstance(error, Unauthenticated) or is_other_registry:
+        would_hide_refusal = isinstance(error, WrongRegistry) and self.is_turned_away
+        if isinstance(error, Unauthenticated | WrongRegistry) and not would_hide_refusal:
             self.refusal = error
 
         log.debug("%s: %s", address, error)
@@ -615,6 +620,6 @@ class Channel:
             server_names().prefetch(address.host)
 
 
-def _close_unused(attempt: asyncio.Task[NodeConnection]) -> None:
-    if not attempt.cancelled() and attempt.exception() is None:
-        attempt.result().abort("another attempt has replaced this one")
+def _close_unused(task: _AttemptTask) -> None:
+    if not task.cancelled() and isinstance(connection := task.result(), NodeConnection):
+        connection.abort("another attempt has replaced this one")
