@@ -9,6 +9,9 @@ from typing import Final
 
 from waypost.errors import Invalid
 
+# The full names of the services for which a deployed job's runs wait, separated by commas.
+AWAITED_VARIABLE: Final = "_WAYPOST_AWAITED"
+
 INVALID_SCHEDULE: Final = (
     'The schedule is invalid. Write a time such as "03:00" or "Mon *:00", as in systemd.time(7).'
 )

@@ -348,7 +348,8 @@ class _ScheduleTable(_Table, frozen=True, kw_only=True):
         str,
         _about(
             'The times at which the job runs in production, such as "03:00" or "Mon *:00", in the '
-            "syntax of systemd's OnCalendar. Without it, a deploy runs the job once."
+            "syntax of systemd's OnCalendar. They are in the machine's time zone, unless they name "
+            'one, as in "03:00 Europe/Berlin". Without a schedule, a deploy runs the job once.'
         ),
     ] = ""
 

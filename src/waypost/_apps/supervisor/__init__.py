@@ -4,6 +4,7 @@ The ``waypost run`` process is the *wrapper*. It forks the *supervisor*, which s
 and stops it if the wrapper is killed. From a start to an end:
 
 1. For a deployed program, ``standing`` asks the registry whether it may run, and keeps asking.
+   A scheduled run then waits for its ``dependencies``.
 2. ``supervisor`` starts the program, and ``child`` controls it through the supervisor. ``windows``
    takes the place of both on Windows.
 3. For a service, ``program_server`` follows the address that ``address_finder`` finds, and is the

@@ -29,7 +29,7 @@ lazy import asyncio
 lazy from concurrent.futures import Future
 
 from waypost._apps.file.options import for_program_in_file, value_of
-from waypost._apps.supervisor.supervisor import die_of, fork_supervisor
+from waypost._apps.supervisor.supervisor import check_in_child, die_of, fork_supervisor
 from waypost._cli.options import is_given
 from waypost._cli.proxy import access_log_variables, serving
 from waypost._cli.run.launch import (
@@ -46,6 +46,7 @@ from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import READY_PORT_VARIABLE
 from waypost.integrations._instrument.program import RUN_VARIABLE
 lazy from waypost._apps.file.local_programs import LocalProgram, port_in_table
+lazy from waypost._apps.file.schedules import AWAITED_VARIABLE
 lazy from waypost._apps.supervisor.child import (
     DESCENDANTS_S,
     Program,
@@ -55,6 +56,7 @@ lazy from waypost._apps.supervisor.child import (
     report_failed_start,
     unguarded,
 )
+lazy from waypost._apps.supervisor.dependencies import wait_for_services
 lazy from waypost._apps.supervisor.mtls import ProtectedServer
 lazy from waypost._apps.supervisor.program_server import ProgramServer
 lazy from waypost._apps.supervisor.runs import Recorder, seconds_until_next_run
@@ -100,6 +102,9 @@ def run_program(invocation: Invocation) -> int:
     file_entry = invocation.file_entry
     options = invocation.options
 
+    if invocation.is_deployed and not _await_dependencies(options["server"]):
+        return 0
+
     os.environ |= access_log_variables(options)  # This covers the proxy and the program.
     variables = variables_from_options(options)
 
@@ -123,6 +128,17 @@ def run_program(invocation: Invocation) -> int:
 
     outcome = _run_event_loop(invocation, launch, follower)
     return _end_like_program(outcome, launch)
+
+
+def _await_dependencies(server: str) -> bool:
+    """Wait for the services that a scheduled job calls. Return False after a stop signal."""
+    awaited = os.environ.pop(AWAITED_VARIABLE, "")
+
+    def wait() -> bool:
+        asyncio.run(wait_for_services(awaited.split(","), server))
+        return True
+
+    return not awaited or check_in_child(wait)
 
 
 def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int:

@@ -261,3 +261,20 @@ def test_units_of_a_removed_program_are_gone_before_the_file_is_applied(fleet: F
     fleet.install("r2", timer("mail", "m2"))
 
     assert units == []
+
+
+@pytest.mark.parametrize(
+    ("calls", "awaited"),
+    [(["api", "paused", "foreign"], "api"), (["*"], "api,web"), (["paused"], None)],
+)
+def test_scheduled_job_awaits_the_running_services_that_it_calls(
+    fleet: Fleet, calls: list[str], awaited: str | None
+) -> None:
+    services = service("api") + service("web") + service("paused", replicas="$N")
+    fleet.release("r1", services + timer("report", calls=calls), env="N=0")
+
+    assert fleet.deploy("r1")
+
+    words = fleet.m1.values("shop-report@*.service", "Environment")
+    variables = dict(word.split("=", 1) for word in words)
+    assert variables.get("_WAYPOST_AWAITED") == awaited

@@ -17,13 +17,18 @@ from waypost._apps.deploy.on_machine.unit_files import UnitFiles, marked_units
 from waypost._apps.deploy.on_machine.volumes import Volumes
 from waypost._apps.deploy.state import MachineState
 from waypost._apps.deploy.units import Mark, UnitSpec
-from waypost._apps.file import program_checks
+from waypost._apps.file import order, program_checks
 from waypost._apps.file.files import DEFAULT_FILE
 from waypost._apps.file.local_programs import LocalProgram
 from waypost._apps.file.private_ports import PROXY_PORTS_VARIABLE
+from waypost._apps.file.programs import FileProgram
 from waypost._apps.file.saved_variables import saved_text
+from waypost._apps.file.schedules import AWAITED_VARIABLE
+from waypost._apps.file.variables import expanded
 from waypost._base.os.cache_files import is_own_entry
+from waypost._base.protocol.access.identities import covers_service
 from waypost._base.protocol.native.applications import instance_id_of
+from waypost.errors import Invalid
 
 
 class ReplicaSettings:
@@ -115,6 +120,9 @@ class ReplicaSettings:
         if not described.runs_once:
             options += "--confirmation", str(self._state.confirmation_file(name, described.version))
 
+        if described.is_scheduled and (services := self._awaited_services(program)):
+            variables[AWAITED_VARIABLE] = ",".join(services)
+
         if program.options.get("mtls_port") == 0:  # 0 stands for any free port.
             mtls_port = self._free_port(ports, own_ports)
             ports.append(mtls_port)
@@ -154,6 +162,23 @@ class ReplicaSettings:
             writable_paths=self._volumes.mounts_of(name, unit, folder),
             success_files=self._state.successes.files_of(unit) if described.runs_once else None,
         )
+
+    def _awaited_services(self, job: LocalProgram) -> list[str]:
+        """Return the release's services that a job calls, without the paused ones."""
+        callees = order.callees_of(job, {})
+
+        services = list[str]()
+        for service, program in self._release.configuration.programs.items():
+            is_called = program.kind == "service" and covers_service(callees, service)
+            if is_called and not self._is_paused(program):
+                services.append(service)
+        return services
+
+    def _is_paused(self, program: FileProgram) -> bool:
+        try:
+            return expanded(str(program.table.replicas), self._release.env_variables) == "0"
+        except Invalid:  # Only the program's own machines need the variable.
+            return False
 
     def _java_home(self, name: str, variables: dict[str, str]) -> dict[str, str]:
         """Return the variable that makes ``$HOME`` Java's home, if /etc/passwd names another.
