@@ -44,10 +44,8 @@ def scripts_in(words: Sequence[str]) -> Iterator[Script]:
                 yield Script(name, position, obstacle)
             elif "s" in letters or not has_operand:
                 yield Script(name, None, obstacle)
-        elif name in _SHELL_STARTERS:
-            position = _position_after_c(names, index + 1)
-            if position is not None:
-                yield Script("sh", position, _obstacle_in(names[:position]))
+        elif name in _SHELL_STARTERS and (after_c := _position_after_c(names, index + 1)):
+            yield Script("sh", after_c, _obstacle_in(names[:after_c]))
 
 
 def _program_name(word: str) -> str:
