@@ -13,7 +13,9 @@ from typing import Final
 import click
 
 from waypost._apps.deploy import requests
-from waypost._apps.deploy.planning.coordinator import Deploy, DeployOptions
+from waypost._apps.deploy.planning.coordinator import Deploy
+from waypost._apps.deploy.planning.options import DeployOptions
+from waypost._apps.deploy.planning.preparation import prepare_deploy
 from waypost._apps.deploy.shipping.receiver import Receiver
 from waypost._apps.deploy.shipping.shipment import BuildFailed, Shipment, read_project
 from waypost._base.os.terminal import visible, warn
@@ -233,7 +235,7 @@ def deploy(
         return _ship_and_deploy(Path(path), env_file, options, is_rollback=rollback, to=to or "")
 
     with ExitStack() as stack:
-        planned = Deploy(_connect(stack, options), path, _Printer(), options)
+        planned = Deploy(prepare_deploy(_connect(stack, options), path, _Printer(), options))
         return _perform(planned, planned.run, options)
 
 

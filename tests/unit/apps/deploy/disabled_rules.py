@@ -7,14 +7,21 @@ from msgspec.structs import replace
 
 from waypost._apps.deploy.on_machine.accepted_programs import AcceptedPrograms
 from waypost._apps.deploy.on_machine.installation import Installation
-from waypost._apps.deploy.planning import coordinator, plan, recognition, record, record_writer
+from waypost._apps.deploy.planning import (
+    plan,
+    preparation,
+    recognition,
+    record,
+    record_writer,
+    splits,
+)
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.procedures import Releaser
 from waypost._apps.deploy.planning.schedule import Schedule
-from waypost._apps.deploy.planning.splits import Splits
 from waypost._apps.deploy.planning.step import Step
-from waypost._apps.deploy.shipping.receiver import Receiver
+from waypost._apps.deploy.shipping.receiver import Receiver, Unfinished
 from waypost._apps.deploy.state import MachineState
+from waypost._apps.deploy.successes import Successes
 from waypost._base.protocol.native import applications, standing
 from waypost._base.protocol.native.applications import (
     ApplicationRecord,
@@ -77,7 +84,7 @@ def lasting_record_id(patch: pytest.MonkeyPatch) -> None:
         newest = record.newest_record(fleet, stored)
         return replace(newest, id=stored.id or f"{fleet.lead_survey.time_ms:x}")
 
-    patch.setattr(coordinator, "newest_record", with_stored_id)
+    patch.setattr(preparation, "newest_record", with_stored_id)
 
 
 def restart_for_token(patch: pytest.MonkeyPatch) -> None:
@@ -137,7 +144,26 @@ def order_of_services(patch: pytest.MonkeyPatch) -> None:
 
 
 def refusal_of_splits(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Splits, "refuse_replacements", lambda _: None)
+    patch.setattr(splits, "refuse_replacements", lambda *_: None)
+
+
+def successes_on_disk(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Successes, "expect", lambda *_: None)
+
+
+# The target of a rollback
+
+
+def failed_releases(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(ApplicationRecord, "failed_folders", ())
+
+
+def excuse_for_unchanged_programs(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Releaser, "unhealthy_unchanged", lambda _: set[str]())
+
+
+def attempts_without_space(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Receiver, "note_attempt", lambda self: self.mark_unfinished(Unfinished()))
 
 
 # Variables

@@ -24,7 +24,9 @@ from waypost._apps.deploy.messages import Outcome, Verdict
 from waypost._apps.deploy.on_machine import accepted_programs, installation, locks, machine, survey
 from waypost._apps.deploy.on_machine.machine import Machine
 from waypost._apps.deploy.planning.context import Clock
-from waypost._apps.deploy.planning.coordinator import Deploy, DeployOptions
+from waypost._apps.deploy.planning.coordinator import Deploy
+from waypost._apps.deploy.planning.options import DeployOptions
+from waypost._apps.deploy.planning.preparation import prepare_deploy
 from waypost._apps.file import program_checks
 from waypost._base.protocol.native.applications import (
     ApplicationRecord,
@@ -361,7 +363,7 @@ class Fleet:
         self._forget_latest_deploy()
         connections = [_Connection(self.hosts[host]) for host in hosts.split() or self.hosts]
         try:
-            deploy = Deploy(
+            context = prepare_deploy(
                 cast("list[Machine]", connections),
                 str(self.folder / "srv" / name),
                 self,
@@ -380,6 +382,7 @@ class Fleet:
                 ),
                 clock=Clock(lambda: self.now_s, self.sleep),
             )
+            deploy = Deploy(context)
             if is_dry:
                 deploy.describe()
                 return True

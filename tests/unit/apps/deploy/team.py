@@ -13,9 +13,9 @@ from tests.unit.apps.deploy.tables import service
 from waypost._apps.deploy import units
 from waypost._apps.deploy.connection import Lost
 from waypost._apps.deploy.on_machine import registry_client
-from waypost._apps.deploy.planning import coordinator
+from waypost._apps.deploy.planning import preparation
 from waypost._apps.deploy.planning.context import Clock
-from waypost._apps.deploy.planning.coordinator import DeployOptions
+from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.shipping import build, receiver, selection, shipment
 from waypost._apps.deploy.shipping.build import BuildState
 from waypost._apps.deploy.shipping.receiver import Receiver
@@ -107,8 +107,8 @@ class Team:
             selection: {"origin_of": lambda _: self.origin},
             shipment: {
                 "in_background": lambda function, *arguments: function(*arguments),
-                "Deploy": partial(
-                    coordinator.Deploy, clock=Clock(lambda: fleet.now_s, fleet.sleep)
+                "prepare_deploy": partial(
+                    preparation.prepare_deploy, clock=Clock(lambda: fleet.now_s, fleet.sleep)
                 ),
             },
         }

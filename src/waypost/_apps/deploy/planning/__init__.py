@@ -1,6 +1,7 @@
 """The part of ``waypost deploy`` that runs on the user's side, and sends requests to machines.
 
-``Deploy`` in ``coordinator`` has the whole course:
+``prepare_deploy`` in ``preparation`` takes the first two steps, and ``Deploy`` in ``coordinator``
+takes the third:
 
 1. ``fleet`` locks and surveys the machines, and ``record`` reads the application's history.
 2. ``plan`` turns both into one ``Step`` for each program, and ``safeguards`` may refuse them.

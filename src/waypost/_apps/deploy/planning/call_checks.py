@@ -9,6 +9,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, Literal, NamedTuple
 
 from waypost._apps.deploy.planning.context import DeployContext
+from waypost._apps.deploy.planning.fleet import Fleet
+from waypost._apps.deploy.planning.plan import Plan
 from waypost._apps.deploy.planning.schedule import Failed, Waiting
 from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
@@ -87,8 +89,22 @@ class _Watch(NamedTuple):
     finding: _Finding
 
 
+def failing_pinned_versions(fleet: Fleet, plan: Plan) -> Iterator[tuple[str, str]]:
+    """Yield each service that keeps a ``version`` of its own, and fails its calls now."""
+    for step in plan.steps:
+        kept = step.old_versions.intersection(step.versions.values())
+        if not (step.kind == "service" and kept and step.spec and step.spec.version != ""):
+            continue
+
+        recent = fleet.lead.calls(step.name)
+        for version in kept:
+            rows = _of_version(recent.versions if recent else (), version, math.inf)
+            if _is_failing(_latest(rows, _NOW_S)):
+                yield step.name, version
+
+
 class CallChecks:
-    """Watches the calls of a deploy's services. Create it before the first change."""
+    """Watches the calls of a deploy's services."""
 
     def __init__(self, context: DeployContext) -> None:
         self._context = context
@@ -97,8 +113,6 @@ class CallChecks:
         # The latest result for each program and version.
         self._watches = dict[tuple[str, str], _Watch]()
         self._services = [step for step in context.plan.steps if step.kind == "service"]
-        # In a retry, this very release may be the cause of the earlier failures.
-        self._failed_before = set(() if context.is_retry else self._failing_pinned_versions())
 
     def before_stop(self, step: Step) -> RecentCalls | None:
         """Return the calls of a service whose old replicas will not run beside the new ones."""
@@ -123,7 +137,7 @@ class CallChecks:
         self._watches[step.name, version] = watch
 
         # Without calls on the old replicas, nothing shows that keeping them would be better.
-        can_go_back = watch.comparison.old.calls > 0 and not self._context.skips_canaries
+        can_go_back = watch.comparison.old.calls > 0 and not self._context.options.skips_canaries
         if watch.finding == "fails" and can_go_back:
             why = f"{watch.comparison} {self._advice()} To go on anyway, add --now."
             raise Failed("failed", why, version, machine)
@@ -159,7 +173,7 @@ class CallChecks:
             return True
 
         log = f"Log: {self._context.logs_command(step.name)}"
-        if (step.name, version) in self._failed_before:
+        if (step.name, version) in self._context.failing_before:
             self._reporter.warning(
                 f"{step.name} {version} already failed before this deploy. {comparison} {log}"
             )
@@ -173,19 +187,6 @@ class CallChecks:
             advice = f"{_REPLACED} {self._advice()}"
         self._reporter.result(step.name, version, "not healthy", f"{comparison} {advice} {log}")
         return False
-
-    def _failing_pinned_versions(self) -> Iterator[tuple[str, str]]:
-        """Yield each service that keeps a ``version`` of its own, and fails its calls now."""
-        for step in self._services:
-            kept = step.old_versions.intersection(step.versions.values())
-            if not (kept and step.spec and step.spec.version != ""):
-                continue
-
-            recent = self._context.fleet.lead.calls(step.name)
-            for version in kept:
-                rows = _of_version(recent.versions if recent else (), version, math.inf)
-                if _is_failing(_latest(rows, _NOW_S)):
-                    yield step.name, version
 
     def _await_finding(
         self,

@@ -1,10 +1,11 @@
 """The objects that all parts of a running deploy share."""
 
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from waypost._apps.deploy.planning.fleet import Fleet
+from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.planning.plan import Plan
 from waypost._apps.deploy.planning.record_writer import RecordWriter
 from waypost._apps.deploy.planning.reporting import ProgressLines, Reporter
@@ -21,23 +22,24 @@ class Clock(NamedTuple):
 
 
 class DeployContext(NamedTuple):
+    options: DeployOptions
     fleet: Fleet
     plan: Plan
     writer: RecordWriter
     reporter: Reporter
     progress: ProgressLines
     clock: Clock
-    timeout_s: float  # The value of `--timeout`.
-    ssh_targets: Sequence[str]  # The value of `--ssh`, for the commands that a message suggests.
-    skips_canaries: bool  # Whether the user has given `--now`.
 
-    # Whether `--from` repeats a release that has replaced programs in a deploy that failed.
-    is_retry: bool
+    differences: list[str]  # The lines that describe the changes in the registry.
+    # Each service that keeps a `version` of its own and already fails its calls, with that version.
+    failing_before: set[tuple[str, str]]
+    split_services: set[str]  # The services that have a split when the deploy begins.
 
     def logs_command(self, name: str) -> str:
         """Return the command that shows a program's log where this deploy was started."""
         command = f"waypost logs {title_of(self.fleet.lead_survey.namespace, name)}"
-        return f"{command} --ssh {','.join(self.ssh_targets)}" if self.ssh_targets else command
+        targets = ",".join(self.options.ssh_targets)
+        return f"{command} --ssh {targets}" if targets else command
 
     def instance_ids(self, step: Step, machine: str) -> list[str]:
         """Return the ids under which a service's wanted replicas on a machine register."""

@@ -1,4 +1,4 @@
-"""Runs a whole deploy: it plans and checks, performs the steps, and then finishes or withdraws.
+"""Runs a deploy: it performs the steps of a checked plan, and then finishes or withdraws.
 
 A withdrawal removes only the trials, so the versions that earlier steps have accepted stay.
 
@@ -6,24 +6,19 @@ A withdrawal removes only the trials, so the versions that earlier steps have ac
 """
 
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from waypost._apps.deploy.messages import Beginning
-from waypost._apps.deploy.on_machine.machine import Machine
-from waypost._apps.deploy.planning import adoption, lost_machines, safeguards, versioning
-from waypost._apps.deploy.planning.context import Clock, DeployContext
-from waypost._apps.deploy.planning.fleet import Fleet, survey_fleet
-from waypost._apps.deploy.planning.plan import Plan, listed, make_plan
+from waypost._apps.deploy.planning import lost_machines
+from waypost._apps.deploy.planning.context import DeployContext
+from waypost._apps.deploy.planning.plan import listed
 from waypost._apps.deploy.planning.procedures import Releaser
-from waypost._apps.deploy.planning.recognition import recognize, stale_tokens
-from waypost._apps.deploy.planning.record import Shipping, is_retry, newest_record
-from waypost._apps.deploy.planning.record_writer import RecordWriter
+from waypost._apps.deploy.planning.recognition import stale_tokens
+from waypost._apps.deploy.planning.record import is_retry
 from waypost._apps.deploy.planning.reporting import (
-    ProgressLines,
-    Reporter,
     describe_removal,
     describe_withdrawal,
     report_intention,
@@ -38,92 +33,21 @@ from waypost.errors import WaypostError
 _READ_ONLY: Final = re.compile(r"read-only file ?system|\bEROFS\b", re.IGNORECASE)
 
 
-class DeployOptions(NamedTuple):
-    timeout_s: float
-    # The folder, user and host of this deploy, which a deploy that waits for its lock shows.
-    holder: str = ""
-    # `--ssh`: The machines, for the commands that a message suggests.
-    ssh_targets: Sequence[str] = ()
-    environment: str = ""  # `--namespace`: The environment, or "" for production.
-    is_dry: bool = False  # `--dry-run`: Only show what would change.
-    # `--leave-data`: The programs that may move or leave the file without their data.
-    leaves_data: Collection[str] = ()
-    # `--without`: The machines that may be left out although they still run programs.
-    without: Collection[str] = ()
-    # `--anyway`: Allow changes in a deployed folder, and the removal of a service in use.
-    anyway: bool = False
-    # `--now`: A new version only has to become healthy, even if it was rejected before.
-    skips_canaries: bool = False
-    # `--restart`: The programs whose processes are replaced even if nothing has changed.
-    restarted: Collection[str] = ()
-    is_removal: bool = False  # `--remove`: Remove the whole application.
-    # `--same-application`: Allow a folder in another place than the earlier releases.
-    is_same_application: bool = False
-    # `--from`: The machines are locked already, and have the release and its variables.
-    shipping: Shipping | None = None
-
-
 class Deploy:
-    """One run of the command. Creating it makes all checks, and changes nothing."""
+    """Carries out the plan that ``prepare_deploy`` has checked."""
 
-    def __init__(
-        self,
-        machines: Sequence[Machine],
-        folder: str,
-        reporter: Reporter,
-        options: DeployOptions,
-        clock: Clock = Clock(),  # noqa: B008  (it is immutable)
-    ) -> None:
-        self._reporter = reporter
+    def __init__(self, context: DeployContext) -> None:
+        self._context = context
+        self._fleet = context.fleet
+        self._options = context.options
+        self.plan = context.plan
+        self._reporter = context.reporter
+        self._writer = context.writer
+
+        self._releaser = Releaser(context)
+        self._schedule = Schedule(context.plan, self._releaser.pause)
         self._shown_errors = set[str]()
         self._unhealthy_before = set[str]()  # The programs whose faults are not this release's.
-        self._anyway = options.anyway
-        self._shipping = options.shipping
-
-        # A dry run takes no locks.
-        holder = None if options.is_dry or options.shipping else options.holder
-        fleet = survey_fleet(
-            machines, folder, holder, options.environment, is_removal=options.is_removal
-        )
-        state = fleet.lead.read_record()
-        safeguards.check_cluster_version(state)
-        safeguards.check_room(state)
-        stored = state.record or ApplicationRecord(source=fleet.lead_survey.source)
-        record = newest_record(fleet, stored)
-        if placements := lost_machines.placements(fleet, record, options.without):
-            fleet = survey_fleet(machines, folder, None, options.environment, placements=placements)
-        fleet, record, notes = recognize(fleet, record, state)
-        fleet = versioning.with_common_key(fleet, record)
-        record = adoption.adopted(record, fleet, options.without)
-        for note in notes:  # They may explain a refusal.
-            reporter.note(note)
-        plan = _make_checked_plan(fleet, record, options)
-        self._differences = _check_registry(fleet, plan, skips_canaries=options.skips_canaries)
-        stopping = safeguards.check_absent_machines(
-            fleet, plan.record, options.without, reporter, clock
-        )
-
-        self._fleet = fleet
-        self.plan = plan
-        self._writer = RecordWriter(fleet, plan, state, stopping, clock.now)
-        self._context = DeployContext(
-            fleet=fleet,
-            plan=plan,
-            writer=self._writer,
-            reporter=reporter,
-            progress=ProgressLines(reporter, clock.now),
-            clock=clock,
-            timeout_s=options.timeout_s,
-            ssh_targets=options.ssh_targets,
-            skips_canaries=options.skips_canaries,
-            is_retry=options.shipping is not None and is_retry(record, folder),
-        )
-        self._releaser = Releaser(self._context)
-        if not (_is_rollback(plan, options) or options.skips_canaries):
-            self._releaser.splits.refuse_replacements()
-        self._schedule = Schedule(plan, self._releaser.pause)
-
-        self._announce(options.environment, stored)
 
     @property
     def record(self) -> ApplicationRecord:
@@ -138,7 +62,7 @@ class Deploy:
         for step in self.plan.steps:
             report_intention(self._reporter, step)
 
-        lines = "The registry would change as follows:", *self._differences
+        lines = "The registry would change as follows:", *self._context.differences
         self._reporter.note("\n".join(lines))
 
     def run(self) -> bool:
@@ -151,29 +75,6 @@ class Deploy:
         finally:
             with suppress(WaypostError):  # The registry also notices when the writes stop.
                 self._writer.close()
-
-    # Before the first change
-
-    def _announce(self, environment: str, stored: ApplicationRecord) -> None:
-        """Show what is unusual about this deploy."""
-        if environment:
-            survey = self._fleet.lead_survey
-            self._reporter.note(f"This is {survey.source}, in the namespace {survey.namespace}.")
-
-        for warning in self.plan.warnings:
-            self._reporter.warning(warning)
-
-        record = self.plan.record
-        if stored.id not in ("", record.id):
-            self._reporter.note("The registry has another cluster's record, which is replaced.")
-        elif record.deploy > stored.deploy:
-            self._reporter.note(
-                "The registry's record is out of date, so a machine's copy replaces it."
-            )
-        if self.plan.attempt.is_rollback:
-            self._reporter.note(
-                "This is an earlier release, so the callers switch first, without a canary."
-            )
 
     # The steps
 
@@ -241,7 +142,7 @@ class Deploy:
     def _finish(self) -> bool:
         """Accept the release, and return True if everything is as its file says."""
         try:
-            self._writer.complete(self._shipping)
+            self._writer.complete(self._options.shipping)
             self._end_absent_machines()
             is_healthy, has_passed = self._final_check()
             is_applied = self._apply_file()
@@ -277,11 +178,11 @@ class Deploy:
         """Record the application's end, and return True if nothing of it remains in force."""
         source = self.plan.record.source
         try:
-            self._writer.complete(self._shipping)
+            self._writer.complete(self._options.shipping)
             self._end_absent_machines()
             for machine in self._fleet.machines.values():
                 machine.remove_remains()
-            self._fleet.lead.clear_registry(self._anyway)
+            self._fleet.lead.clear_registry(self._options.anyway)
         except WaypostError as error:
             self._reporter.warning(
                 f"The removal of {source} is not complete. {error.message} Then run the command "
@@ -289,7 +190,7 @@ class Deploy:
             )
             return False
 
-        kept = "volumes and users" if self._shipping else "volumes, users and releases"
+        kept = "volumes and users" if self._options.shipping else "volumes, users and releases"
         self._reporter.note(f"{source} is removed. Its data, {kept} stay.")
         return True
 
@@ -314,7 +215,7 @@ class Deploy:
         for machine in self._fleet.machines.values():
             folders += machine.folders()
         folders = [folder for folder in folders if not is_shipped(folder)]  # The user owns these.
-        if folders or not self._shipping:
+        if folders or not self._options.shipping:
             self._reporter.note(f"Folders in use: {listed(folders) or 'none'}")
 
         if outcome.unenforced:
@@ -463,64 +364,3 @@ class Deploy:
         if error.message not in self._shown_errors:
             self._shown_errors.add(error.message)
             self._reporter.warning(error.message)
-
-
-def _is_rollback(plan: Plan, options: DeployOptions) -> bool:
-    return plan.attempt.is_rollback or bool(options.shipping and options.shipping.is_rollback)
-
-
-def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
-    """Return the plan, or raise an error if a safeguard forbids it."""
-    if options.is_removal:
-        safeguards.check_removal(fleet, record)
-    elif not (options.is_same_application or options.shipping):
-        safeguards.check_location(record, fleet.lead_survey.folder)
-    if options.restarted:
-        safeguards.check_restart(fleet, record, options.restarted)
-
-    plan = make_plan(
-        fleet,
-        record,
-        options.leaves_data,
-        anyway=options.anyway,
-        skips_canaries=options.skips_canaries,
-        restarted=options.restarted,
-    )
-
-    if not _is_rollback(plan, options):
-        has_new_files = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
-        has_new_variables = options.shipping and options.shipping.variables != record.variables
-        if has_new_files or has_new_variables:
-            safeguards.check_new_release(fleet)
-        if not (options.restarted and record.current):  # After a removal, it starts everything.
-            safeguards.check_firewalls(fleet)
-        if options.shipping is None or has_new_variables:
-            safeguards.check_skipped_jobs(fleet, plan)
-
-    # No other application may still call a service that this deploy removes.
-    removed = safeguards.removed_services(plan)
-    if removed and not options.anyway:
-        safeguards.check_callers(fleet.lead.foreign_callers(removed))
-    return plan
-
-
-def _check_registry(fleet: Fleet, plan: Plan, *, skips_canaries: bool) -> list[str]:
-    """Raise the registry's objections, or return the lines that describe its changes."""
-    rejected = dict[str, list[str]]()  # The new versions that were rejected before, by service.
-    without_mtls = list[str]()
-
-    for step in plan.steps:
-        if step.kind != "service" or not step.batches:
-            continue  # The step starts no new version of a service.
-
-        new_versions = {step.versions[name] for name in step.changing}
-        seen_rejections = plan.record.rejections.get(step.name, ())
-        rejected[step.name] = sorted(new_versions.intersection(seen_rejections))
-
-        surveys = [fleet.surveys[name] for name in step.changing]
-        if not all(survey.local[step.name].has_mtls for survey in surveys):
-            without_mtls.append(step.name)
-
-    if skips_canaries:
-        rejected = {}  # The user wants to try these versions again.
-    return fleet.lead.check_registry(rejected, without_mtls)

@@ -62,7 +62,7 @@ class Releaser:
         self._reporter = context.reporter
         self._progress = context.progress
         self._clock = context.clock
-        self._timeout_s = context.timeout_s
+        self._timeout_s = context.options.timeout_s
 
         self.calls = CallChecks(context)
         self.splits = Splits(context)

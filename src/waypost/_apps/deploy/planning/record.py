@@ -56,16 +56,6 @@ class Attempt(NamedTuple):
     is_changed: bool  # Whether the files differ from those of the folder's previous deploy.
 
 
-class Shipping(NamedTuple):
-    """What the record says about a deploy with ``--from``, once its release is accepted."""
-
-    origin: str
-    variables: str
-
-    # Whether the user has asked for `--rollback`, which no later rollback should undo.
-    is_rollback: bool
-
-
 def newest_record(fleet: Fleet, stored: ApplicationRecord) -> ApplicationRecord:
     """Return the application's record, from that of the registry and the machines' copies.
 

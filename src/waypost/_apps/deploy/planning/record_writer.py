@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from waypost._apps.deploy.messages import AcceptedVersion, Survey
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import with_round
+from waypost._apps.deploy.planning.options import Shipping
 from waypost._apps.deploy.planning.plan import Plan
-from waypost._apps.deploy.planning.record import Shipping, bounded, with_failed, with_success
+from waypost._apps.deploy.planning.record import bounded, with_failed, with_success
 from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.application_requests import validate_put_application
 from waypost._base.protocol.native.applications import (

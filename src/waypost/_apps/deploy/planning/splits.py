@@ -7,9 +7,22 @@ version stops and it gets them all.
 from collections.abc import Collection
 
 from waypost._apps.deploy.planning.context import DeployContext
+from waypost._apps.deploy.planning.plan import Plan
 from waypost._apps.deploy.planning.step import Step
 from waypost._apps.deploy.restarts import original_of
 from waypost.errors import Rejected
+
+
+def refuse_replacements(plan: Plan, split_services: Collection[str]) -> None:
+    """Raise ``Rejected`` if the plan replaces the version of a service that has a split."""
+    sentences = [
+        f"{step.name} has a split, so its new version would replace the old one without a "
+        f"canary. First run 'waypost split {step.service} --remove'."
+        for step in plan.steps
+        if step.name in split_services and _is_replaced(step)
+    ]
+    if sentences:
+        raise Rejected(" ".join(sentences))
 
 
 class Splits:
@@ -18,21 +31,10 @@ class Splits:
     def __init__(self, context: DeployContext) -> None:
         self._context = context
         self._lead = context.fleet.lead
-        self._names = set(self._lead.splits())
-
-    def refuse_replacements(self) -> None:
-        """Raise ``Rejected`` if the plan replaces the version of a service that has a split."""
-        sentences = [
-            f"{step.name} has a split, so its new version would replace the old one without a "
-            f"canary. First run 'waypost split {step.service} --remove'."
-            for step in self._context.plan.steps
-            if self._is_replaced(step)
-        ]
-        if sentences:
-            raise Rejected(" ".join(sentences))
+        self._names = set(context.split_services)
 
     def end_if_replaced(self, step: Step) -> None:
-        if self._is_replaced(step):
+        if step.name in self._names and _is_replaced(step):
             self._lead.set_split(step.name, {})
             self._names.remove(step.name)
             self._context.reporter.note(
@@ -54,8 +56,9 @@ class Splits:
         if shares != before:
             self._lead.set_split(step.name, shares)
 
-    def _is_replaced(self, step: Step) -> bool:
-        if step.name not in self._names or step.kind != "service" or not step.starts_replicas:
-            return False
-        wanted = set(map(original_of, step.versions.values()))
-        return any(original_of(version) not in wanted for version in step.old_versions)
+
+def _is_replaced(step: Step) -> bool:
+    if step.kind != "service" or not step.starts_replicas:
+        return False
+    wanted = set(map(original_of, step.versions.values()))
+    return any(original_of(version) not in wanted for version in step.old_versions)

@@ -22,10 +22,12 @@ from waypost._apps.deploy.connection import in_background
 from waypost._apps.deploy.messages import PROGRESS_S
 from waypost._apps.deploy.on_machine.survey import require_application
 from waypost._apps.deploy.planning import job_rounds, safeguards, versioning
-from waypost._apps.deploy.planning.coordinator import Deploy, DeployOptions
+from waypost._apps.deploy.planning.coordinator import Deploy
 from waypost._apps.deploy.planning.fleet import lead_without_node, locked, survey_fleet
+from waypost._apps.deploy.planning.options import DeployOptions, Shipping
 from waypost._apps.deploy.planning.plan import Plan, listed
-from waypost._apps.deploy.planning.record import Shipping, machines_of, repaired
+from waypost._apps.deploy.planning.preparation import prepare_deploy
+from waypost._apps.deploy.planning.record import machines_of, repaired
 from waypost._apps.deploy.planning.reporting import Reporter
 from waypost._apps.deploy.shipping import copying, selection
 from waypost._apps.deploy.shipping.receiver import History, Receiver, Unfinished
@@ -153,7 +155,8 @@ class Shipment:
 
         shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback)
         options = self._options._replace(shipping=shipping)
-        deploy = Deploy(list(self._machines.values()), self._folder, self._reporter, options)
+        machines = list(self._machines.values())
+        deploy = Deploy(prepare_deploy(machines, self._folder, self._reporter, options))
 
         # If the machines' copies belong to different records, the deploy may choose another one.
         known = self._record

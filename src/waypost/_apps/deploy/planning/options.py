@@ -1,0 +1,39 @@
+"""What the user has asked a deploy to do."""
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+
+class Shipping(NamedTuple):
+    """What the record says about a deploy with ``--from``, once its release is accepted."""
+
+    origin: str
+    variables: str
+
+    # Whether the user has asked for `--rollback`, which no later rollback should undo.
+    is_rollback: bool
+
+
+class DeployOptions(NamedTuple):
+    timeout_s: float
+    # The folder, user and host of this deploy, which a deploy that waits for its lock shows.
+    holder: str = ""
+    # `--ssh`: The machines, for the commands that a message suggests.
+    ssh_targets: Sequence[str] = ()
+    environment: str = ""  # `--namespace`: The environment, or "" for production.
+    is_dry: bool = False  # `--dry-run`: Only show what would change.
+    # `--leave-data`: The programs that may move or leave the file without their data.
+    leaves_data: Collection[str] = ()
+    # `--without`: The machines that may be left out although they still run programs.
+    without: Collection[str] = ()
+    # `--anyway`: Allow changes in a deployed folder, and the removal of a service in use.
+    anyway: bool = False
+    # `--now`: A new version only has to become healthy, even if it was rejected before.
+    skips_canaries: bool = False
+    # `--restart`: The programs whose processes are replaced even if nothing has changed.
+    restarted: Collection[str] = ()
+    is_removal: bool = False  # `--remove`: Remove the whole application.
+    # `--same-application`: Allow a folder in another place than the earlier releases.
+    is_same_application: bool = False
+    # `--from`: The machines are locked already, and have the release and its variables.
+    shipping: Shipping | None = None
