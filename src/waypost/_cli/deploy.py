@@ -14,7 +14,7 @@ import click
 
 from waypost._apps.deploy import requests
 from waypost._apps.deploy.planning.coordinator import Deploy
-from waypost._apps.deploy.planning.options import DeployOptions
+from waypost._apps.deploy.planning.options import DeployOptions, intent_of
 from waypost._apps.deploy.planning.preparation import prepare_deploy
 from waypost._apps.deploy.shipping.receiver import Receiver
 from waypost._apps.deploy.shipping.shipment import BuildFailed, Shipment, read_project
@@ -218,6 +218,7 @@ def deploy(
 
     path = folder if folder and names else str(Path(folder or project_folder or ".").absolute())
     options = DeployOptions(
+        intent=intent_of(rollback=rollback, restart=restart, remove=remove),
         timeout_s=timeout,
         holder=f"{path} by {_user_name()} on {socket.gethostname()}",
         ssh_targets=names,
@@ -228,28 +229,25 @@ def deploy(
         anyway=anyway,
         skips_canaries=now,
         restarted=restart,
-        is_removal=remove,
+        to=to or "",
         is_same_application=same_application,
     )
     if project_folder is not None:
-        return _ship_and_deploy(Path(path), env_file, options, is_rollback=rollback, to=to or "")
+        return _ship_and_deploy(Path(path), env_file, options)
 
     with ExitStack() as stack:
         planned = Deploy(prepare_deploy(_connect(stack, options), path, _Printer(), options))
         return _perform(planned, planned.run, options)
 
 
-def _ship_and_deploy(
-    folder: Path, env_file: Path | None, options: DeployOptions, *, is_rollback: bool, to: str
-) -> int:
+def _ship_and_deploy(folder: Path, env_file: Path | None, options: DeployOptions) -> int:
     printer = _Printer()
     project = read_project(folder, env_file, options.environment)
 
     with ExitStack() as stack:
         machines = _connect(stack, options)
         try:
-            shipment = Shipment(machines, project, printer, options, is_rollback=is_rollback, to=to)
-            with shipment:
+            with Shipment(machines, project, printer, options) as shipment:
                 planned = shipment.prepare()
                 return _perform(planned, partial(shipment.run, planned), options)
         except BuildFailed as error:
@@ -267,7 +265,7 @@ def _perform(planned: Deploy, run: Callable[[], bool], options: DeployOptions) -
         planned.describe()
         return exits.OK
 
-    if options.is_removal and sys.stdin.isatty():
+    if options.intent == "removal" and sys.stdin.isatty():
         planned.describe()
         click.confirm("Remove the application?", abort=True, err=True)
 

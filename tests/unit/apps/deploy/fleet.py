@@ -25,7 +25,7 @@ from waypost._apps.deploy.on_machine import accepted_programs, installation, loc
 from waypost._apps.deploy.on_machine.machine import Machine
 from waypost._apps.deploy.planning.context import Clock
 from waypost._apps.deploy.planning.coordinator import Deploy
-from waypost._apps.deploy.planning.options import DeployOptions
+from waypost._apps.deploy.planning.options import DeployOptions, intent_of
 from waypost._apps.deploy.planning.preparation import prepare_deploy
 from waypost._apps.file import program_checks
 from waypost._base.protocol.native.applications import (
@@ -368,6 +368,7 @@ class Fleet:
                 str(self.folder / "srv" / name),
                 self,
                 DeployOptions(
+                    intent=intent_of(rollback=False, restart=restart.split(), remove=remove),
                     timeout_s=timeout_s,
                     holder=f"{name} by ann",
                     environment=namespace,
@@ -377,7 +378,6 @@ class Fleet:
                     anyway=anyway,
                     skips_canaries=now,
                     restarted=restart.split(),
-                    is_removal=remove,
                     is_same_application=same_application,
                 ),
                 clock=Clock(lambda: self.now_s, self.sleep),

@@ -15,7 +15,7 @@ from waypost._apps.deploy.connection import Lost
 from waypost._apps.deploy.on_machine import registry_client
 from waypost._apps.deploy.planning import preparation
 from waypost._apps.deploy.planning.context import Clock
-from waypost._apps.deploy.planning.options import DeployOptions
+from waypost._apps.deploy.planning.options import DeployOptions, intent_of
 from waypost._apps.deploy.shipping import build, receiver, selection, shipment
 from waypost._apps.deploy.shipping.build import BuildState
 from waypost._apps.deploy.shipping.receiver import Receiver
@@ -130,7 +130,7 @@ class Team:
         hosts: str = "m1 m2",
         *,
         rollback: bool = False,
-        to: str = "",
+        is_removal: bool = False,
         **flags: Any,
     ) -> bool:
         fleet = self.fleet
@@ -139,13 +139,13 @@ class Team:
         if env_file:
             env_file.write_text(env or "")
 
-        options = DeployOptions(timeout_s=3, holder="ann", **flags)
+        intent = intent_of(rollback=rollback, restart=flags.get("restarted", ()), remove=is_removal)
+        options = DeployOptions(intent, timeout_s=3, holder="ann", **flags)
         project = read_project(self.project, env_file, "")
         connections = [_Machine(fleet.hosts[name], self._common) for name in hosts.split()]
         machines = cast("list[Receiver]", connections)
         try:
-            shipped = Shipment(machines, project, fleet, options, is_rollback=rollback, to=to)
-            with shipped:
+            with Shipment(machines, project, fleet, options) as shipped:
                 planned = shipped.prepare()
                 return options.is_dry or shipped.run(planned)
         except _Killed, Lost:

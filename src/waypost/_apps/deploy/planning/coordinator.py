@@ -55,7 +55,7 @@ class Deploy:
 
     def describe(self) -> None:
         """Show what ``run`` would change."""
-        if self._fleet.is_removal:
+        if self._options.intent == "removal":
             survey = self._fleet.lead_survey
             self._reporter.note(describe_removal(survey.source, survey.namespace))
 
@@ -71,7 +71,9 @@ class Deploy:
         try:
             if not self._perform_steps():
                 return False
-            return self._finish_removal() if self._fleet.is_removal else self._finish()
+            if self._options.intent == "removal":
+                return self._finish_removal()
+            return self._finish()
         finally:
             with suppress(WaypostError):  # The registry also notices when the writes stop.
                 self._writer.close()
@@ -87,7 +89,7 @@ class Deploy:
             if not is_retry(self.plan.record, self.plan.attempt.release.folder):
                 self._unhealthy_before = self._releaser.unhealthy_unchanged()
             self._begin()
-            if self._fleet.is_removal:
+            if self._options.intent == "removal":
                 self._await_unrecorded_runs()
             self._schedule.run(self._releaser.perform)
         except Failed as failure:
@@ -142,7 +144,7 @@ class Deploy:
     def _finish(self) -> bool:
         """Accept the release, and return True if everything is as its file says."""
         try:
-            self._writer.complete(self._options.shipping)
+            self._writer.complete()
             self._end_absent_machines()
             is_healthy, has_passed = self._final_check()
             is_applied = self._apply_file()
@@ -178,7 +180,7 @@ class Deploy:
         """Record the application's end, and return True if nothing of it remains in force."""
         source = self.plan.record.source
         try:
-            self._writer.complete(self._options.shipping)
+            self._writer.complete()
             self._end_absent_machines()
             for machine in self._fleet.machines.values():
                 machine.remove_remains()

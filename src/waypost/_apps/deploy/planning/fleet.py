@@ -47,15 +47,6 @@ class Fleet(NamedTuple):
         return len(self.machines) > 1 or self.lead_survey.nodes > 1
 
     @property
-    def is_removal(self) -> bool:
-        """Whether this deploy removes the whole application.
-
-        For a removal, the machines treat the file as if it had no programs. Any other deploy
-        refuses a file without programs.
-        """
-        return not self.lead_survey.specs
-
-    @property
     def trusted(self) -> list[str]:
         """The names of the machines that have a registry node, including the lead.
 

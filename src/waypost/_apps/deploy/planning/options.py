@@ -1,7 +1,18 @@
 """What the user has asked a deploy to do."""
 
 from collections.abc import Collection, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
+
+type Intent = Literal["release", "rollback", "restart", "removal"]
+
+
+def intent_of(*, rollback: bool, restart: Collection[str], remove: bool) -> Intent:
+    """Return what the command's options ask for. They exclude each other."""
+    if remove:
+        return "removal"
+    if rollback:
+        return "rollback"
+    return "restart" if restart else "release"
 
 
 class Shipping(NamedTuple):
@@ -10,11 +21,10 @@ class Shipping(NamedTuple):
     origin: str
     variables: str
 
-    # Whether the user has asked for `--rollback`, which no later rollback should undo.
-    is_rollback: bool
-
 
 class DeployOptions(NamedTuple):
+    # The kind of the command. A "release" of an earlier folder also goes back: see `Attempt`.
+    intent: Intent
     timeout_s: float
     # The folder, user and host of this deploy, which a deploy that waits for its lock shows.
     holder: str = ""
@@ -32,7 +42,7 @@ class DeployOptions(NamedTuple):
     skips_canaries: bool = False
     # `--restart`: The programs whose processes are replaced even if nothing has changed.
     restarted: Collection[str] = ()
-    is_removal: bool = False  # `--remove`: Remove the whole application.
+    to: str = ""  # `--to`: The name of a rollback's release, or "" for the last good one.
     # `--same-application`: Allow a folder in another place than the earlier releases.
     is_same_application: bool = False
     # `--from`: The machines are locked already, and have the release and its variables.

@@ -13,6 +13,7 @@ from waypost._apps.deploy.messages import (
 )
 from waypost._apps.deploy.planning import data_checks, job_rounds, lost_machines, versioning
 from waypost._apps.deploy.planning.fleet import Fleet
+from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.planning.record import (
     Attempt,
     attempt_of,
@@ -43,28 +44,18 @@ class Plan(NamedTuple):
     new_round: job_rounds.Cause | None = None
 
 
-def make_plan(
-    fleet: Fleet,
-    record: ApplicationRecord,
-    leaves_data: Collection[str],
-    *,
-    anyway: bool,
-    skips_canaries: bool,
-    restarted: Collection[str] = (),
-) -> Plan:
+def make_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
     """Return the steps in their order, or raise ``Invalid`` or ``Rejected``.
 
-    Of the fleet, only the surveys are used. ``DeployOptions`` describes the other arguments.
+    Of the fleet, only the surveys are used.
     """
     _check_namespace(record, fleet.lead_survey.namespace)
     _check_placement(fleet, record)
 
     folder = fleet.lead_survey.folder
-    attempt = attempt_of(record, folder, fleet.surveys, anyway=anyway, is_removal=fleet.is_removal)
+    attempt = attempt_of(record, folder, fleet.surveys, options)
     is_forward = not attempt.is_rollback and job_rounds.is_forward(record, folder)
-    planner = _Planner(
-        fleet, record, attempt, restarted, skips_canaries=skips_canaries, is_forward=is_forward
-    )
+    planner = _Planner(fleet, record, attempt, options, is_forward=is_forward)
 
     names = list(fleet.lead_survey.specs)
     for survey in fleet.surveys.values():
@@ -80,14 +71,14 @@ def make_plan(
     steps = {name: steps[name] for name in order if name not in skipped}
 
     new_round: job_rounds.Cause | None = None
-    if fleet.is_removal:
+    if options.intent == "removal":
         new_round = "removal"
         planner.warnings += _left_data(steps.values(), record)
     else:
-        if not is_forward and _may_undo_runs(fleet, record, attempt, restarted):
+        if not is_forward and _may_undo_runs(fleet, record, attempt, options.restarted):
             new_round = "rollback"
         problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
-        data_checks.require_consent(problems, leaves_data)
+        data_checks.require_consent(problems, options.leaves_data)
         planner.warnings += data_checks.volume_warnings(fleet, record)
     planner.warnings += _pause_warnings(steps)
     planner.warnings += _stale_code_warnings(steps.values(), fleet)
@@ -172,16 +163,14 @@ class _Planner:
         fleet: Fleet,
         record: ApplicationRecord,
         attempt: Attempt,
-        restarted: Collection[str],
+        options: DeployOptions,
         *,
-        skips_canaries: bool,
         is_forward: bool,
     ) -> None:
         self._is_forward = is_forward
         self._fleet = fleet
         self._attempt = attempt
-        self._restarted = restarted
-        self._skips_canaries = skips_canaries
+        self._options = options
         self.record = record
         self.warnings = list[str]()
 
@@ -209,7 +198,7 @@ class _Planner:
             return step
 
         is_restarted = (
-            name in self._restarted or self._is_uprooted(step) or _has_lost_its_name(step)
+            name in self._options.restarted or self._is_uprooted(step) or _has_lost_its_name(step)
         )
         step = versioning.with_restart_numbers(step, self.record, is_restarted=is_restarted)
         step = self._with_batches(step)
@@ -225,7 +214,7 @@ class _Planner:
         else:
             step = self._with_pending_runs(step)
 
-        if step.name in self._restarted:
+        if step.name in self._options.restarted:
             # With its own name, this run cannot be mistaken for that of an interrupted deploy.
             salt = str(self.record.deploy)
             versions = {name: versioning.for_key(old, salt) for name, old in step.versions.items()}
@@ -391,7 +380,7 @@ class _Planner:
             return "A service with 'data' or 'rollout.automatic = false' has no canary."
         if not is_new:
             return "This version was accepted before, so it needs no canary."
-        if self._skips_canaries:
+        if self._options.skips_canaries:
             return "Its canary was skipped (--now)."
         return ""
 
@@ -432,7 +421,7 @@ class _Planner:
                 # The installed version has a timer, and no run will replace it, so remove it.
                 leaving.append(machine)
 
-        is_skipped = not batches and step.name not in self._restarted
+        is_skipped = not batches and step.name not in self._options.restarted
         if self._attempt.is_changed and is_skipped and not step.spec.version:
             self.warnings.append(
                 f"The files have changed since {step.name} succeeded, and it does not run again. "

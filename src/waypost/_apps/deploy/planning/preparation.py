@@ -48,7 +48,7 @@ def prepare_deploy(
         options=options,
         fleet=fleet,
         plan=plan,
-        writer=RecordWriter(fleet, plan, state, stopping, clock.now),
+        writer=RecordWriter(options, fleet, plan, state, stopping, clock.now),
         reporter=reporter,
         progress=ProgressLines(reporter, clock.now),
         clock=clock,
@@ -65,7 +65,7 @@ def _survey(
     # A dry run takes no locks, and a shipment has them already.
     holder = None if options.is_dry or options.shipping else options.holder
     fleet = survey_fleet(
-        machines, folder, holder, options.environment, is_removal=options.is_removal
+        machines, folder, holder, options.environment, is_removal=options.intent == "removal"
     )
 
     state = fleet.lead.read_record()
@@ -86,33 +86,27 @@ def _survey(
 
 
 def _is_rollback(plan: Plan, options: DeployOptions) -> bool:
-    return plan.attempt.is_rollback or bool(options.shipping and options.shipping.is_rollback)
+    return plan.attempt.is_rollback or options.intent == "rollback"
 
 
 def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
     """Return the plan, or raise an error if a safeguard forbids it."""
-    if options.is_removal:
+    if options.intent == "removal":
         safeguards.check_removal(fleet, record)
     elif not (options.is_same_application or options.shipping):
         safeguards.check_location(record, fleet.lead_survey.folder)
-    if options.restarted:
+    if options.intent == "restart":
         safeguards.check_restart(fleet, record, options.restarted)
 
-    plan = make_plan(
-        fleet,
-        record,
-        options.leaves_data,
-        anyway=options.anyway,
-        skips_canaries=options.skips_canaries,
-        restarted=options.restarted,
-    )
+    plan = make_plan(fleet, record, options)
 
     if not _is_rollback(plan, options):
         has_new_files = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
         has_new_variables = options.shipping and options.shipping.variables != record.variables
         if has_new_files or has_new_variables:
             safeguards.check_new_release(fleet)
-        if not (options.restarted and record.current):  # After a removal, it starts everything.
+        # After a removal, a restart starts everything.
+        if options.intent != "restart" or not record.current:
             safeguards.check_firewalls(fleet)
         if options.shipping is None or has_new_variables:
             safeguards.check_skipped_jobs(fleet, plan)

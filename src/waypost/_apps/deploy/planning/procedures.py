@@ -84,7 +84,7 @@ class Releaser:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
         if step.is_removed:
             self._remove_from_old_machines(step)
-            if step.kind == "job" and self._fleet.is_removal:
+            if step.kind == "job" and self._context.options.intent == "removal":
                 yield from self.await_runs(step.name)
         elif step.kind == "service":
             yield from self._release_service(step)

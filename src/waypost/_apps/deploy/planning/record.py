@@ -17,6 +17,7 @@ from waypost._apps.deploy.manifests import Comparison, edited_release
 from waypost._apps.deploy.messages import Survey
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import ROUNDS, folder_in, latest_keys
+from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.units import is_shipped
 from waypost._base.protocol.native.applications import (
     FAILED_RELEASES,
@@ -191,23 +192,18 @@ def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:
 
 
 def attempt_of(
-    record: ApplicationRecord,
-    folder: str,
-    surveys: Mapping[str, Survey],
-    *,
-    anyway: bool,
-    is_removal: bool = False,
+    record: ApplicationRecord, folder: str, surveys: Mapping[str, Survey], options: DeployOptions
 ) -> Attempt:
     """Return a folder's revision, and whether its deploy is a rollback or has changed files.
 
-    Raise ``Rejected`` if the folder was accepted with other files, and ``anyway`` is not set.
+    Raise ``Rejected`` if the folder was accepted with other files, unless ``--anyway`` allows that.
     """
     release = _release_of(record, folder) or _unrecorded_release(folder, surveys)
-    if is_removal:  # A removal runs none of the folder's files.
+    if options.intent == "removal":  # A removal runs none of the folder's files.
         return Attempt(release, is_rollback=False, is_changed=False)
 
     comparisons = _comparisons_with(release.revision, surveys)
-    if release.is_accepted and not anyway:
+    if release.is_accepted and not options.anyway:
         _refuse_changed_files(folder, comparisons)
 
     is_changed = any(_is_change(comparison, release) for comparison in comparisons.values())

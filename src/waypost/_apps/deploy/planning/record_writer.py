@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from waypost._apps.deploy.messages import AcceptedVersion, Survey
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import with_round
-from waypost._apps.deploy.planning.options import Shipping
+from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.planning.plan import Plan
 from waypost._apps.deploy.planning.record import bounded, with_failed, with_success
 from waypost._apps.deploy.planning.step import Step
@@ -62,6 +62,7 @@ class RecordWriter:
 
     def __init__(
         self,
+        options: DeployOptions,
         fleet: Fleet,
         plan: Plan,
         state: ApplicationState,
@@ -69,6 +70,7 @@ class RecordWriter:
         now: Callable[[], float],
     ) -> None:
         """Begin with the plan's record. ``state`` is what the registry had before the deploy."""
+        self._options = options
         self._fleet = fleet
         self._plan = plan
         self._stored_number = state.record.deploy if state.record else 0
@@ -128,37 +130,16 @@ class RecordWriter:
             with suppress(WaypostError):
                 self._write_to_registry()
 
-    def complete(self, shipping: Shipping | None) -> None:
-        """Accept the release, which stops all programs on the absent machines."""
+    def complete(self) -> None:
+        """Accept the release or the removal, which stops all programs on the absent machines."""
         for name in self.record.programs:
             self._retire(name, self._absent_machines(name))
 
-        release = self._plan.attempt.release
-        releases = self.record.releases
-        is_removal = self._fleet.is_removal
-        is_other = release.folder not in (self.record.current, self.record.last_good)
-        is_successor = shipping is not None and not shipping.is_rollback and is_other
-        if is_successor:
-            release = replace(release, previous=self.record.last_good)
-        if not is_removal and (is_successor or not release.is_accepted):
-            self.note_final_check(has_passed=False)  # The deploy may not live to make that check.
-
-        if release.is_accepted:
-            releases = tuple(release if own.folder == release.folder else own for own in releases)
-        elif not is_removal:
-            others = [other for other in releases if other.folder != release.folder]
-            releases = (*others, replace(release, is_accepted=True))
-
-        shipping = None if is_removal else shipping
-        self.record = replace(
-            self.record,
-            completed=self.number,
-            current="" if is_removal else release.folder,
-            unfinished=(),
-            releases=releases,
-            origin=shipping.origin if shipping else "",
-            variables=shipping.variables if shipping else "",
-        )
+        if self._options.intent == "removal":
+            self.record = replace(self.record, current="", origin="", variables="")
+        else:
+            self._accept_release()
+        self.record = replace(self.record, completed=self.number, unfinished=())
         self._write()
 
     def note_final_check(self, *, has_passed: bool) -> None:
@@ -253,6 +234,33 @@ class RecordWriter:
             self._write()
 
     # Changing the record in memory
+
+    def _accept_release(self) -> None:
+        """Make this deploy's release the current one, with its origin and its variables."""
+        release = self._plan.attempt.release
+        shipping = self._options.shipping
+
+        # No later rollback should undo a rollback, so its release keeps its link.
+        is_shipped_forward = shipping is not None and self._options.intent != "rollback"
+        is_other = release.folder not in (self.record.current, self.record.last_good)
+        is_successor = is_shipped_forward and is_other
+        if is_successor:
+            release = replace(release, previous=self.record.last_good)
+        if is_successor or not release.is_accepted:
+            self.note_final_check(has_passed=False)  # The deploy may not live to make that check.
+
+        releases = {earlier.folder: earlier for earlier in self.record.releases}
+        if not release.is_accepted:  # The accepted ones are in the order of their first acceptance.
+            releases.pop(release.folder, None)
+        releases[release.folder] = replace(release, is_accepted=True)
+
+        self.record = replace(
+            self.record,
+            current=release.folder,
+            releases=tuple(releases.values()),
+            origin=shipping.origin if shipping else "",
+            variables=shipping.variables if shipping else "",
+        )
 
     def _program(self, name: str) -> RecordedProgram:
         return self.record.programs[name]

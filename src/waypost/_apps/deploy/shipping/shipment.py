@@ -84,26 +84,20 @@ class Shipment:
         project: Project,
         reporter: Reporter,
         options: DeployOptions,
-        *,
-        is_rollback: bool,
-        to: str = "",
     ) -> None:
-        """Lock the machines, and check that the project is the application's.
-
-        ``to`` is the name of the release for a rollback, or "" for the previous one.
-        """
+        """Lock the machines, and check that the project is the application's."""
         self._project = project
         self._reporter = reporter
         self._options = options
-        self._is_rollback = is_rollback
-        self._to = to
+        self._intent = options.intent
+        self._is_plain_rollback = options.intent == "rollback" and not options.to
 
         names = [machine.open_application(project.source) for machine in machines]
         self._machines = locked(names, machines, options.holder)
         self._lead = machines[0]
 
         # A plain rollback is marked once it has its target, so that a retry has the same one.
-        if not options.is_dry and (to or not is_rollback):
+        if not (options.is_dry or self._is_plain_rollback):
             _on_each(self._machines, lambda _, machine: machine.note_attempt())
 
         history = self._lead.history()
@@ -145,15 +139,20 @@ class Shipment:
             raise
 
     def _prepare(self) -> Deploy:
-        if self._options.is_removal:
-            self._ship_for_removal()
-        elif self._is_rollback or (self._options.restarted and self._record.current):
-            self._reuse_release()
-        else:
-            self._use_variables(self._project.text)
-            self._ship(self._select_files())
+        match self._intent:
+            case "removal":
+                self._ship_for_removal()
+            case "rollback":
+                self._choose_rollback_target()
+                self._use_variables(self._lead.file_of(self._folder))
+            case "restart" if self._record.current:
+                self._reuse_release(self._record.current)
+                self._use_variables(self._lead.file_of(self._folder))
+            case "release" | "restart":  # After a removal, a restart has no release to reuse.
+                self._use_variables(self._project.text)
+                self._ship(self._select_files())
 
-        shipping = Shipping(self._project.origin, self._variables_hash, self._is_rollback)
+        shipping = Shipping(self._project.origin, self._variables_hash)
         options = self._options._replace(shipping=shipping)
         machines = list(self._machines.values())
         deploy = Deploy(prepare_deploy(machines, self._folder, self._reporter, options))
@@ -166,9 +165,8 @@ class Shipment:
                 "machine that had a node in the latest deploy."
             )
 
-        is_plain_rollback = self._is_rollback and not self._to
         is_idle = _is_idle(deploy.plan) and not _has_failed_release_run_job(self._record)
-        if is_plain_rollback and self._folder == self._record.current and is_idle:
+        if self._is_plain_rollback and self._folder == self._record.current and is_idle:
             raise self._idle_rollback()
         return deploy
 
@@ -186,7 +184,7 @@ class Shipment:
         except WaypostError as error:
             if has_succeeded:
                 self._reporter.warning(f"Some old files are not deleted yet. {error.message}")
-                return not self._options.is_removal
+                return self._intent != "removal"
         return has_succeeded
 
     def __enter__(self) -> Self:
@@ -233,6 +231,7 @@ class Shipment:
             self._variables_hash = hash_of(variables, self._key)
 
         in_force = self._record.variables
+        keeps_values = self._intent == "rollback"
         differences = list[str]()
         for name, machine in self._machines.items():
             is_lead = machine is self._lead
@@ -243,7 +242,7 @@ class Shipment:
                 staying = [each for each in programs if name in programs[each].machines]
                 share = share_of(variables, configuration, name, is_lead=is_lead, staying=staying)
                 share = replace(share, paths=self._env_paths)
-            differences += machine.use_variables(text, share, in_force, is_lead, self._is_rollback)
+            differences += machine.use_variables(text, share, in_force, is_lead, keeps_values)
 
         if differences:
             self._reporter.warning(
@@ -251,12 +250,9 @@ class Shipment:
                 f"{listed(differences)}. To give all programs the same, deploy with --env-file."
             )
 
-    def _reuse_release(self) -> None:
-        """Choose the release of a rollback or a restart, and check that all machines have it."""
-        if self._is_rollback:
-            self._folder = _rollback_target(self._record, self._unfinished, self._to)
-        else:
-            self._folder = safeguards.restarted_release(self._record)
+    def _reuse_release(self, folder: str) -> str:
+        """Choose a release, check that all machines have it, and return its description."""
+        self._folder = folder
 
         name = PurePosixPath(self._folder).name
         title = self._folder
@@ -268,16 +264,19 @@ class Shipment:
                     f"{listed(lacking)}: This deploy needs {title}, which is not there. Check out "
                     "its files, and deploy them without --rollback and --restart."
                 )
+        return title
 
-        if self._is_rollback:
-            note = f"The target is {title}."
-            if self._folder == self._record.current and not self._to:
-                note = f"The target is {title}, because the latest command did not succeed."
-                if previous := self._record.previous_good:
-                    note += f" The one before it is {PurePosixPath(previous).name}, for --to."
-            self._reporter.note(note)
-            self._mark_unfinished(return_to=self._folder)
-        self._use_variables(self._lead.file_of(self._folder))
+    def _choose_rollback_target(self) -> None:
+        target = _rollback_target(self._record, self._unfinished, self._options.to)
+        title = self._reuse_release(target)
+
+        note = f"The target is {title}."
+        if self._is_plain_rollback and target == self._record.current:
+            note = f"The target is {title}, because the latest command did not succeed."
+            if previous := self._record.previous_good:
+                note += f" The one before it is {PurePosixPath(previous).name}, for --to."
+        self._reporter.note(note)
+        self._mark_unfinished(return_to=target)
 
     def _idle_rollback(self) -> Rejected:
         advice = "No earlier release is known. Check out the files that you want, and deploy them."
@@ -452,7 +451,7 @@ class Shipment:
     def _advise(self, record: ApplicationRecord) -> None:
         """Say how to undo a failed command, and those that have failed before it."""
         last = self._record.last_good
-        if self._is_rollback or self._options.is_dry or not last:
+        if self._intent == "rollback" or self._options.is_dry or not last:
             return
 
         has_replaced = _placements(record) != _placements(self._record)
@@ -465,7 +464,7 @@ class Shipment:
 
     def _clean_up(self, record: ApplicationRecord, *, has_succeeded: bool) -> None:
         machines = self._machines
-        if has_succeeded and self._options.is_removal:
+        if has_succeeded and self._intent == "removal":
             self._discarded = []
             _on_each(machines, lambda _, machine: machine.remove_shipped())
         elif has_succeeded:
