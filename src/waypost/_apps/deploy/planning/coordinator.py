@@ -244,7 +244,7 @@ class Deploy:
                 versions.update(step.versions.values())
             # The new version of a scheduled job may not have run yet, so the failures of earlier
             # versions still count. After a rollback, they do not.
-            if step.spec.is_scheduled and not self.plan.attempt.is_rollback:
+            if step.spec.is_scheduled and not self.plan.attempt.is_earlier:
                 versions.update(self._writer.record.programs[step.name].history)
             jobs[step.name] = sorted(versions)
         return jobs

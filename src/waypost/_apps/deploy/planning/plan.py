@@ -54,7 +54,7 @@ def make_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -
 
     folder = fleet.lead_survey.folder
     attempt = attempt_of(record, folder, fleet.surveys, options)
-    is_forward = not attempt.is_rollback and job_rounds.is_forward(record, folder)
+    is_forward = not attempt.is_earlier and job_rounds.is_forward(record, folder)
     planner = _Planner(fleet, record, attempt, options, is_forward=is_forward)
 
     names = list(fleet.lead_survey.specs)
@@ -66,7 +66,7 @@ def make_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -
         name: planner.with_runs(step, steps) for name, step in steps.items() if step.runs_once
     }
 
-    order = rollback_order(steps) if attempt.is_rollback else release_order(steps)
+    order = rollback_order(steps) if attempt.is_earlier else release_order(steps)
     skipped = lost_machines.stranded(fleet)
     steps = {name: steps[name] for name in order if name not in skipped}
 
@@ -107,7 +107,7 @@ def _may_undo_runs(
         keys += [key for runs in survey.unrecorded_runs.values() for key in runs]
     folder = attempt.release.folder
     has_other_run = any(job_rounds.folder_in(key) not in ("", folder) for key in keys)
-    return attempt.is_rollback or has_other_run or job_rounds.is_overtaken(record, folder)
+    return attempt.is_earlier or has_other_run or job_rounds.is_overtaken(record, folder)
 
 
 def _check_namespace(record: ApplicationRecord, namespace: str) -> None:
@@ -374,7 +374,7 @@ class _Planner:
         is_new = not wanted <= judged
         wants_canary = any(local.is_canary for local in self._local_specs(step.name).values())
 
-        if self._attempt.is_rollback:
+        if self._attempt.is_earlier:
             return "A rollback has no canary."
         if not wants_canary:
             return "A service with 'data' or 'rollout.automatic = false' has no canary."
@@ -459,7 +459,7 @@ class _Planner:
 
         recorded = self.record.programs.get(service.name)
         has_changed_since_success = recorded is not None and recorded.deploy > self.record.completed
-        return self._attempt.is_rollback and has_changed_since_success
+        return self._attempt.is_earlier and has_changed_since_success
 
     def _adopt_successes(self, step: Step, machines: Collection[str]) -> None:
         """Record the job's successful runs that some machines report and the record may lack."""

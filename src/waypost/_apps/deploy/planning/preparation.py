@@ -40,7 +40,7 @@ def prepare_deploy(
     failing_before = set(() if is_suspect else failing_pinned_versions(fleet, plan))
 
     split_services = set(fleet.lead.splits())
-    if not (_is_rollback(plan, options) or options.skips_canaries):
+    if not (_goes_back(plan, options) or options.skips_canaries):
         splits.refuse_replacements(plan, split_services)
 
     _announce(fleet, plan, state, reporter, options)
@@ -85,8 +85,9 @@ def _survey(
     return fleet, record, state
 
 
-def _is_rollback(plan: Plan, options: DeployOptions) -> bool:
-    return plan.attempt.is_rollback or options.intent == "rollback"
+def _goes_back(plan: Plan, options: DeployOptions) -> bool:
+    """Return True for a rollback, and for a release of an earlier folder."""
+    return plan.attempt.is_earlier or options.intent == "rollback"
 
 
 def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -> Plan:
@@ -100,7 +101,7 @@ def _make_checked_plan(fleet: Fleet, record: ApplicationRecord, options: DeployO
 
     plan = make_plan(fleet, record, options)
 
-    if not _is_rollback(plan, options):
+    if not _goes_back(plan, options):
         has_new_files = plan.attempt.is_changed or fleet.lead_survey.folder != record.current
         has_new_variables = options.shipping and options.shipping.variables != record.variables
         if has_new_files or has_new_variables:
@@ -157,5 +158,5 @@ def _announce(
     elif plan.record.deploy > stored.deploy:
         reporter.note("The registry's record is out of date, so a machine's copy replaces it.")
 
-    if plan.attempt.is_rollback:
+    if plan.attempt.is_earlier:
         reporter.note("This is an earlier release, so the callers switch first, without a canary.")

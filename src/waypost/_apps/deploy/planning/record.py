@@ -51,8 +51,9 @@ class Attempt(NamedTuple):
 
     release: RecordedRelease  # The folder's entry, with the revision that this deploy releases.
 
-    # Whether the folder is an accepted release that is older than one that is running now.
-    is_rollback: bool
+    # Whether the folder is an accepted release that is older than one that is running now. Its
+    # deploy switches the callers first and has no canary, whatever the intent of the command.
+    is_earlier: bool
 
     is_changed: bool  # Whether the files differ from those of the folder's previous deploy.
 
@@ -194,13 +195,13 @@ def machines_of(record: ApplicationRecord) -> dict[str, list[str]]:
 def attempt_of(
     record: ApplicationRecord, folder: str, surveys: Mapping[str, Survey], options: DeployOptions
 ) -> Attempt:
-    """Return a folder's revision, and whether its deploy is a rollback or has changed files.
+    """Return a folder's revision, and whether it is an earlier release or has changed files.
 
     Raise ``Rejected`` if the folder was accepted with other files, unless ``--anyway`` allows that.
     """
     release = _release_of(record, folder) or _unrecorded_release(folder, surveys)
     if options.intent == "removal":  # A removal runs none of the folder's files.
-        return Attempt(release, is_rollback=False, is_changed=False)
+        return Attempt(release, is_earlier=False, is_changed=False)
 
     comparisons = _comparisons_with(release.revision, surveys)
     if release.is_accepted and not options.anyway:
@@ -208,7 +209,7 @@ def attempt_of(
 
     is_changed = any(_is_change(comparison, release) for comparison in comparisons.values())
     revision = release.revision + 1 if is_changed else release.revision
-    return Attempt(replace(release, revision=revision), _is_rollback(record, folder), is_changed)
+    return Attempt(replace(release, revision=revision), _is_earlier(record, folder), is_changed)
 
 
 def _release_of(record: ApplicationRecord, folder: str) -> RecordedRelease | None:
@@ -257,7 +258,7 @@ def _is_change(comparison: Comparison, release: RecordedRelease) -> bool:
     return is_corrected or bool(comparison.changed_file)
 
 
-def _is_rollback(record: ApplicationRecord, folder: str) -> bool:
+def _is_earlier(record: ApplicationRecord, folder: str) -> bool:
     """Return True if a folder is an accepted release that is older than one that is running now."""
     accepted = record.accepted_folders
     if folder not in accepted:

@@ -202,8 +202,11 @@ def check_restart(fleet: Fleet, record: ApplicationRecord, names: Collection[str
     if not record.current and all(specs[name].runs_once for name in names):
         return  # The first deploy after a removal may have to repeat a job that has a version.
 
+    if not record.current:
+        raise Rejected(f"{record.source} is not deployed. Deploy it without --restart.")
+
     folder = fleet.lead_survey.folder
-    if folder != restarted_release(record):
+    if folder != record.current:
         _refuse_folder_for_shipped(record, record.current)
         raise Rejected(
             f"{folder} is not the current release of {record.source}. Name {record.current}, or "
@@ -235,13 +238,6 @@ def check_skipped_jobs(fleet: Fleet, plan: Plan) -> None:
                     "run, because it has already succeeded for its version. Change the variable "
                     f"of its version in {fleet.env_file}, or add --restart {step.name}."
                 )
-
-
-def restarted_release(record: ApplicationRecord) -> str:
-    """Return the folder in which ``--restart`` works, or raise ``Rejected``."""
-    if not record.current:
-        raise Rejected(f"{record.source} is not deployed. Deploy it without --restart.")
-    return record.current
 
 
 def check_removal(fleet: Fleet, record: ApplicationRecord) -> None:

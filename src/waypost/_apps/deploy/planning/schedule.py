@@ -108,7 +108,7 @@ class Schedule:
 
     def _must_follow(self, step: Step, earlier: Step) -> bool:
         """Return True if a step may only begin once an earlier one of the plan has ended."""
-        if self._plan.attempt.is_rollback:
+        if self._plan.attempt.is_earlier:
             return True
         if _is_plain_removal(step) and _is_plain_removal(earlier):
             return step.name in earlier.old_prerequisites  # A callee outlasts its callers.

@@ -172,7 +172,7 @@ class Receiver(Machine):
     # Variables
 
     def use_variables(
-        self, text: str, share: Share | None, in_force: str, is_lead: bool, is_rollback: bool
+        self, text: str, share: Share | None, in_force: str, is_lead: bool, keeps_values: bool
     ) -> list[str]:
         """Choose the variables for this deploy, and check that none is missing.
 
@@ -181,13 +181,13 @@ class Receiver(Machine):
             share: This machine's part of a new ``--env-file``, or None to use the stored one.
             in_force: The hash of the ``--env-file`` that the record names, or "".
             is_lead: Whether this is the first machine.
-            is_rollback: Whether each program keeps its values if there is no new file.
+            keeps_values: Whether each program keeps its values if there is no new file.
 
         Returns:
             The values that differ from the application's and stay so, as in "KEY of api".
         """
         self._configuration = configuration_in(Path(DEFAULT_FILE), text)
-        self._share = share or self._stored_share(in_force, is_rollback=is_rollback)
+        self._share = share or self._stored_share(in_force, keeps_values=keeps_values)
         values = self._share.values
 
         needed = needed_names(self._configuration, values, self._name, is_lead=is_lead)
@@ -201,11 +201,11 @@ class Receiver(Machine):
             raise Invalid(f"{DEFAULT_FILE}: build: {error.message}") from None
 
         kept, differences = ({}, {}) if share else self._running_values(in_force)
-        if differences and in_force and not is_rollback:
+        if differences and in_force and not keeps_values:
             raise self._mixed_values_error(differences, in_force)
         names = tuple(sorted(self._share.names))
-        self._shipped = Shipped(values, names, kept=kept if is_rollback else {})
-        return list(differences) if is_rollback else []
+        self._shipped = Shipped(values, names, kept=kept if keeps_values else {})
+        return list(differences) if keeps_values else []
 
     def forgo_variables(self) -> None:
         """Choose no variables, for a removal."""
@@ -283,10 +283,10 @@ class Receiver(Machine):
         assert self._shipped is not None
         self._shipped = msgspec.structs.replace(self._shipped, is_built=is_built)
 
-    def _stored_share(self, in_force: str, *, is_rollback: bool) -> Share:
+    def _stored_share(self, in_force: str, *, keeps_values: bool) -> Share:
         if not in_force:
             in_use = self._share_in_use()
-            return in_use if is_rollback else Share(names=in_use.names)
+            return in_use if keeps_values else Share(names=in_use.names)
 
         share = self._shares.read(in_force)
         if share is None:
