@@ -78,6 +78,11 @@ class Accidents:
         host.is_reachable = True
         self._oracle.check()
 
+    def reboot_all(self) -> None:
+        for host in self._fleet.connected:
+            self._log.append(f"{host.name} boots")
+            host.boot()
+
     # New names and new machines
 
     def rename_machine(self) -> None:

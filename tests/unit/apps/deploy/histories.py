@@ -3,8 +3,8 @@
 ``accidents`` has the steps between the deploys, and ``oracle`` has the checks. Each history ends
 with a clean deploy, which must succeed and converge.
 
-    python -m tests.unit.apps.deploy.histories --seconds 60     # searches, and prints each failing
-    seed python -m tests.unit.apps.deploy.histories --seed 7         # prints one history
+    python -m tests.unit.apps.deploy.histories --seconds 60  # prints each failing seed
+    python -m tests.unit.apps.deploy.histories --seed 7      # prints one history
 
 With ``--from``, both commands run ``shipped_histories`` instead.
 """
@@ -24,7 +24,7 @@ import pytest
 
 from tests.unit.apps.deploy import disabled_rules
 from tests.unit.apps.deploy.accidents import Accidents
-from tests.unit.apps.deploy.host import Host
+from tests.unit.apps.deploy.host import SLOW_S, Host
 from tests.unit.apps.deploy.oracle import Command, Oracle
 from tests.unit.apps.deploy.outcomes import Violation
 from tests.unit.apps.deploy.shipped_histories import ShippedHistory
@@ -54,6 +54,7 @@ class _Release(NamedTuple):
     db_version: int
     spool: str
     """The volume of mail."""
+    seed_version: int = 1
 
 
 class History:
@@ -62,6 +63,7 @@ class History:
     Attributes:
         log: The steps so far, with the events and the output of each deploy.
         deploys: The number of deploys so far.
+        situations: The rare situations that it has reached.
     """
 
     def __init__(self, seed: int, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,6 +73,7 @@ class History:
         self._oracle = Oracle(self._fleet)
         self.log = list[str]()
         self.deploys = 0
+        self.situations = set[str]()
         self._accidents = Accidents(self._fleet, self._oracle, self._random, self.log)
         self._is_db_worker = self._chance(0.3)
 
@@ -101,6 +104,10 @@ class History:
             if self._chance(0.4):
                 self._take(self._recovery())
             self._converge()
+
+            if self._chance(0.5):
+                self._take(self._outage())
+                self._converge()
         except Exception as error:
             error.add_note("\n".join(self.log))
             raise
@@ -136,7 +143,47 @@ class History:
         yield from self._random.choices(list(weights), list(weights.values()), k=3)
         self._folder = upgrade
 
+    def _outage(self) -> Iterator[Callable[[], None]]:
+        """Yield a deploy that is canceled while seed runs, and what may come before its retry."""
+        earlier = self._current
+        self._add_release()
+        upgrade = self._folder
+        release = self._releases[upgrade]
+        self._releases[upgrade] = release._replace(
+            homes=release.homes | {"seed": "all"}, seed_version=release.seed_version + 1
+        )
+        yield self._cancel_during_job
+        yield self._accidents.reboot_all
+
+        weights = {self._deploy_to_full_disk: 8, self._remove: 2, **self._accidents.weights}
+        for step in self._random.choices(list(weights), list(weights.values()), k=2):
+            self._folder = self._random.choice([earlier, upgrade])
+            yield step
+        self._folder = upgrade
+
     # Deploys
+
+    def _cancel_during_job(self) -> None:
+        command = self._command_for(self._choose_machines(), move_chance=0)
+        host = self._fleet.machines[self._random.choice(command.machines)]
+        title = f"seed {self._releases[self._folder].seed_version}"
+        host.modes[title] = "slow"
+        self._fleet.after[f"start {title} {host.name}"] = self._fleet.kill
+
+        self.log.append(f"the next deploy is canceled while seed runs on {host.name}")
+        self._deploy(command, {}, may_be_interrupted=False)
+        if "activating" in host.states.values():
+            self.situations.add("reboot after a canceled job that succeeds")
+
+        self._fleet.sleep(SLOW_S)
+        host.modes.clear()
+
+    def _deploy_to_full_disk(self) -> None:
+        command = self._command_for(self._choose_machines(), move_chance=0)
+        self._fleet.fill_at = self._random.randint(1, _MACHINE_OPERATIONS * len(command.machines))
+
+        self.log.append(f"a disk is full from operation {self._fleet.fill_at} of the next deploy")
+        self._deploy(command, {}, may_be_interrupted=False)
 
     def _deploy_again(self) -> None:
         command = self._command_for(self._choose_machines(), move_chance=0)
@@ -172,7 +219,9 @@ class History:
         spool = f"{latest.spool}/new" if self._chance(0.3) else latest.spool
 
         self._folder = f"r{len(self._releases) + 1}"
-        self._releases[self._folder] = _Release(dict(latest.homes), db_version, spool)
+        self._releases[self._folder] = latest._replace(
+            homes=dict(latest.homes), db_version=db_version, spool=spool
+        )
 
     def _restart(self, jobs: Sequence[str] = ()) -> None:
         self._folder = self._current
@@ -299,6 +348,12 @@ class History:
         hosts = [fleet.machines[name] for name in command.machines]
         are_connected = all(host.is_connected and host.has_process for host in hosts)
         is_interrupted = fleet.is_killed or not (are_connected and fleet.has_quorum)
+        if fleet.full_disks and not has_succeeded:
+            is_interrupted = True
+            self.situations.add("full disk")
+
+        fleet.full_disks.clear()
+        fleet.fill_at = -1
         fleet.modes.clear()
         fleet.after.clear()
         fleet.lose_quorum_at = -1
@@ -359,7 +414,7 @@ class History:
         if "report" in homes:
             text += timer("report", homes["report"])
         if "seed" in homes:
-            text += job("seed", "all", version="1", **secret)
+            text += job("seed", "all", version=str(release.seed_version), **secret)
         return text
 
     def _deploy_cleanly(self) -> Command:
@@ -420,6 +475,7 @@ def main() -> int:
         deploys += history.deploys
         if not options.seconds:
             print("\n".join(history.log))
+            print(f"Situations: {sorted(history.situations)}")
         if time.monotonic() >= deadline_s:
             print(f"{seed - options.seed + 1} histories, {deploys} deploys, {failures} failures")
             break

@@ -5,7 +5,8 @@
 2. No program of the accepted release is stopped, unless a later deploy has replaced it, has moved
    it, or has succeeded without its machine.
 3. No one-time job runs again after a deploy has reported its success, unless it is restarted, or
-   has no version and a rollback or a removal has come between. ``job_runs`` says when it must run.
+   has no version and a rollback or a removal has come between. ``job_runs`` says when it must run,
+   and ``versioned_jobs`` also counts the successes that no deploy has reported.
 4. Except in a rollback, api has been replaced before a new version of its caller web starts.
 5. A deploy that is neither refused nor interrupted leaves only accepted versions running.
 6. A successful restart replaces every replica of its program, and needs no canary unless the
@@ -40,6 +41,7 @@ from tests.unit.apps.deploy.job_runs import JobRuns
 from tests.unit.apps.deploy.outcomes import Violation, is_rollback
 from tests.unit.apps.deploy.process import Process, Replica
 from tests.unit.apps.deploy.supervised import MACHINES, SupervisedFleet, SupervisedHost
+from tests.unit.apps.deploy.versioned_jobs import VersionedJobs
 
 _REGISTRY = "registry"
 
@@ -121,6 +123,7 @@ class Oracle:
         """The successes that the registry and each machine with a node must know."""
         self._retreats = 0
         self._jobs = JobRuns()
+        self._seeds = VersionedJobs(fleet.machines.values())
         for host in fleet.machines.values():
             host.on_start = self._note_start
 
@@ -128,6 +131,8 @@ class Oracle:
         self._data_homes |= command.data_homes
         self._installed = self._replicas_on(command.machines)
         self._placed.clear()
+        if command.restart == "seed":
+            self._seeds.note_restart()
         self._uploads = {each for each in self._uploads if each[1] not in command.leaves.split()}
 
     def after_deploy(self, command: Command, *, has_succeeded: bool, is_interrupted: bool) -> None:
@@ -150,6 +155,7 @@ class Oracle:
             self._check_removal(command)
 
         self._check_runs(command, is_interrupted=is_interrupted)
+        self._seeds.check()
         self._check_migration(command, has_succeeded=has_succeeded, is_interrupted=is_interrupted)
         if not is_interrupted:
             self._check_order()
@@ -208,6 +214,7 @@ class Oracle:
         self._placed = {each for each in self._placed if each[0] != name}
         self._uploads = {each for each in self._uploads if each[0] != name}
         self._known_runs[name] = set()
+        self._seeds.forget(self._fleet.machines[name])
         self._behind.add(name)
         for machines in self._data_homes, self._informed, self._excused, self._twins:
             machines.discard(name)
@@ -215,6 +222,7 @@ class Oracle:
     def note_rename(self, host: SupervisedHost) -> None:
         if not host.booted:
             self._unrecognized[host.name] += 1
+            self._seeds.forget(host)
 
     def note_twin(self, name: str, original: SupervisedHost) -> None:
         """Excuse a new twin, unless it is certain to see all programs of its original alive."""
@@ -395,6 +403,7 @@ class Oracle:
     # A job runs when it must, and not again after a known success.
 
     def _note_start(self, host: Host, unit: str) -> None:
+        self._seeds.note_start(host, unit)
         program, label = title_of(unit).split()
         if program == "migrate" and host.mode(unit) != "crash":
             self._jobs.note_run(label.partition(".")[0])
