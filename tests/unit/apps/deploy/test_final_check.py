@@ -7,7 +7,6 @@ import pytest
 from tests.unit.apps.deploy.fleet import Fleet
 from tests.unit.apps.deploy.tables import service
 from tests.unit.apps.deploy.team import Team
-from waypost._apps.deploy.planning.call_checks import CallChecks
 from waypost._base.protocol.native.applications import ApplicationRecord, RecordedRelease
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._base.protocol.versions import V3
@@ -96,10 +95,17 @@ def test_release_counts_once_a_rerun_has_passed(shop: Shop) -> None:
 
 
 def test_release_that_was_killed_in_its_check_is_skipped(shop: Shop) -> None:
-    check = CallChecks.check_accepted
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(CallChecks, "check_accepted", lambda own: shop.fleet.kill() or check(own))
-        assert not shop.release("killed")
+    calls = shop.fleet.registry.traffic
+    before = shop.record.current
+
+    def kill_after_acceptance(name: str) -> RecentCalls | None:
+        if shop.record.current != before:
+            shop.fleet.kill()
+        return calls(name)
+
+    shop.fleet.registry.traffic = kill_after_acceptance
+    assert not shop.release("killed")
+    shop.fleet.registry.traffic = calls
     assert shop.release("c")
 
     assert shop.roll_back() == "b"

@@ -148,7 +148,7 @@ class Shipment:
             case "restart" if self._record.current:
                 self._reuse_release(self._record.current)
                 self._use_variables(self._lead.file_of(self._folder))
-            case "release" | "restart":  # After a removal, a restart has no release to reuse.
+            case _:  # A release, or a restart after a removal, which has no release to reuse.
                 self._use_variables(self._project.text)
                 self._ship(self._select_files())
 

@@ -400,6 +400,16 @@ async def test_accepted_releases_are_listed_by_name(server: LocalServer) -> None
     assert application.releases == ["r7", "r6", "r5", "r4", "r3", "r1"]
 
 
+async def test_last_good_release_precedes_a_failed_one(server: LocalServer) -> None:
+    releases = (RecordedRelease(folder="/srv/r2", is_accepted=True, previous="/srv/r1"),)
+    failed = {"/releases": ("/srv/r2",)}
+    await store_record(server, shop(current="/srv/r2", releases=releases, rejections=failed))
+
+    [application] = (await server.features.diagnostics.applications()).applications
+
+    assert (application.release, application.last_good_release) == ("r2", "r1")
+
+
 async def test_program_that_keeps_crashing_is_unhealthy(server: LocalServer) -> None:
     await store_record(server, shop(placed("api", "m1", "m2"), placed("mail", "m1")))
     api = api_replica("m1")
