@@ -83,8 +83,8 @@ class _Printer:
 @click.option(
     "--rollback",
     is_flag=True,
-    help="With --from, return to the previous release. After a failed or interrupted deploy, "
-    "return to the last one that succeeded. Fails if that would change nothing.",
+    help="With --from, return to the previous release, skipping those whose deploy failed. After a "
+    "failed or interrupted deploy, return to the last good one. Fails if nothing would change.",
 )
 @click.option(
     "--to",
