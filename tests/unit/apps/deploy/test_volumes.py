@@ -311,7 +311,7 @@ def test_removal_keeps_only_the_volume(fleet: Fleet) -> None:
 
 
 def test_removal_deletes_the_temporary_folder_of_an_interrupted_job(fleet: Fleet) -> None:
-    fleet.release("r1", job("migrate", temporary=["tmp"]))
+    fleet.release("r1", job("migrate", temporary=["tmp"]), migrate="slow")
     fleet.after["start migrate r1 m1"] = fleet.kill
     assert not fleet.deploy("r1")
     assert temporary_folders(fleet)
