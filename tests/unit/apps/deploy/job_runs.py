@@ -84,9 +84,10 @@ class JobRuns:
 
     def after_removal(self, *, has_succeeded: bool) -> None:
         self._settled = ""
+        self._in_use.clear()  # Even after a failure, the next deploy may be a forward one.
         if has_succeeded:
-            for releases in self._migrated, self._tried, self._in_use:
-                releases.clear()
+            self._migrated.clear()
+            self._tried.clear()
 
     def lose_record(self) -> None:
         """Note that a restore of the registry may have lost some deploys and rollbacks."""
