@@ -35,14 +35,12 @@ _UNKNOWN: Final = "_"  # Stands for the result of an expansion that the shell ma
 
 _PLAIN: Final = re.compile(r"[\w@%+=:,./-]*")
 
-# Bash 5.2 runs the command in a value such as "a[$(id)]" if the value reaches arithmetic, even
-# through a variable of the script.
-_SUBSCRIPT_WITH_COMMAND: Final = re.compile(r"\[.*(\$[({]|`)", re.DOTALL)
-_ARITHMETIC: Final = re.compile(
-    r"\(\(|[\w$]\[|\[\[.*\s-(eq|ne|lt|le|gt|ge|v)\s|\b(let|declare|typeset|local\s+-i)\b"
-    r"|\$\{\w+:[^-=+?]",
-    re.DOTALL,
-)
+# Bash 5.2 runs the command in a value such as "a[$(id)]" if the value reaches arithmetic or names a
+# variable, as in `printf -v`. That can happen anywhere in a script, through its own variables.
+_SUBSCRIPT_WITH_COMMAND: Final = re.compile(r"\w\[.*(\$[({]|`.*`).*\]", re.DOTALL)
+
+# Matches a plain value such as "MODE=fast", but not Base64 with its padding.
+_ASSIGNMENT: Final = re.compile(rf"(?P<start>{variables.NAME.pattern}=)(?=[^=]){_PLAIN.pattern}")
 
 # Matches ~USER and {FROM..TO}, which the shell expands before its variables.
 _EXPANDED_EARLY: Final = rf"(?<![^\s=:])~{_HOLE}|\{{[\w\x00-]+(\.\.[\w\x00-]+)+\}}"
@@ -137,6 +135,7 @@ class _Hole:
     value: str
     notes: list[_Note] = field(default_factory=list[_Note])  # The outermost shell's is first.
     refusal: str = ""
+    assigns: str = ""  # The start of a value that is an assignment, such as "MODE=".
 
     @property
     def text(self) -> str:
@@ -144,7 +143,10 @@ class _Hole:
             return self.value
 
         *outer_notes, innermost = self.notes
-        text = innermost.reference(_PREFIX + self.name)
+        if self.assigns:  # A shell finds assignments before it expands anything.
+            text = f"{self.assigns}${{{_PREFIX}{self.name}#*=}}"
+        else:
+            text = innermost.reference(_PREFIX + self.name)
         for note in reversed(outer_notes):
             text = note.literal(text)
         return text
@@ -197,13 +199,12 @@ def _read_script(text: str, script: Script, holes: _Holes, *, can_edit: bool = F
             )
         return text
 
-    if _ARITHMETIC.search(text):
-        for hole in holes.within(text):
-            if _SUBSCRIPT_WITH_COMMAND.search(hole.value):
-                hole.require_plain(
-                    "the script has arithmetic, which evaluates [...]",
-                    "Change the value, or move the arithmetic into a file.",
-                )
+    for hole in holes.within(text):
+        if _SUBSCRIPT_WITH_COMMAND.search(hole.value):
+            hole.require_plain(
+                "it looks like an array's element with a command in its index",
+                "Change the value. If it is only used as text, put NAME into env and write $$NAME.",
+            )
 
     reader = _Reader(text, script.shell, holes, can_edit=can_edit)
     reader.read_commands()
@@ -274,7 +275,8 @@ class _Reader:
                 elif operator[0] == ")" and is_substitution and not unclosed:
                     return
             else:
-                words.append(self._read_word())
+                assigned = "" if _from_name(words) else self._read_assigned_name()
+                words.append(assigned + self._read_word())
                 if _from_name(words) == ["case"]:
                     unclosed.append("case")
                 elif words == ["esac"] and unclosed:
@@ -296,6 +298,20 @@ class _Reader:
                         _read_script(words[script.position], script, self._holes)
 
     # Words
+
+    def _read_assigned_name(self) -> str:
+        """Read the start of an assignment whose name comes from a value, if there is one."""
+        if name := self._take(r"[\w\x00]+="):
+            self._leave(name[0], "it names a variable of the shell, or a part of one")
+            return f"{_UNKNOWN}="
+
+        if first := self._sees(_HOLE):
+            [hole] = self._holes.within(first[0])
+            if assignment := _ASSIGNMENT.fullmatch(hole.value):
+                hole.assigns = assignment["start"]
+                self._read_piece(_Quotes.NONE)
+                return f"{_UNKNOWN}="
+        return ""
 
     def _read_word(self, end: str = r"[ \t\n;&|()<>]") -> str:
         word = ""
@@ -339,14 +355,22 @@ class _Reader:
             self.read_commands(is_substitution=True)
         elif substitution := self._take(r"`((?:\\.|[^`\\])*)`?"):
             self._read_backticks(substitution[1], quotes)
-        elif self._take(r"\$\{(\w+(\[[^]\x00]*\])?|[@*])(:?[-=+?]|[#%/^,])"):
-            self._read_operand(quotes)
-        elif parameter := self._take(rf"\${_HOLE}|\$\{{[^}}]*\}}"):
+        elif start := self._take(r"\$\{(\w+(\[[^]\x00]*\])?|[@*])(:?[-=+?]|(?P<pattern>[#%/^,]))"):
+            # The quotes around an expansion do not apply to its pattern.
+            self._read_operand(_Quotes.NONE if start["pattern"] else quotes)
+        elif parameter := self._take(rf"\${_HOLE}|\$\{{[^}}]*\}}") or self._take_joined_name():
             self._leave(parameter[0], "it names a variable of the shell, or a part of one")
         elif not self._take(r"\$\$"):
             self._position += 1
             return self._text[self._position - 1]
         return _UNKNOWN
+
+    def _take_joined_name(self) -> re.Match[str] | None:
+        """Take a shell's variable if a value continues its name: "prod" does, but not "/v1"."""
+        name = self._sees(r"\$(?!\d)[\w\x00]+\x00")
+        if name and re.match(r"\w", self._holes.within(name[0])[0].value):
+            return self._take(re.escape(name[0]))
+        return None
 
     def _read_operand(self, quotes: _Quotes) -> None:
         """Read the rest of an expansion such as ``${NAME:-WORD}``."""

@@ -5,22 +5,24 @@ from collections.abc import Iterator, Sequence
 from pathlib import PureWindowsPath
 from typing import Final, NamedTuple
 
-_POSIX_SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "ksh", "mksh", "zsh"})
+_POSIX_SHELLS: Final = frozenset({"sh", "ash", "bash", "dash", "ksh", "mksh", "rbash", "zsh"})
 
 # These shells have another syntax.
 _OTHER_SHELLS: Final = frozenset({"csh", "fish", "tcsh"})
 
 # These programs pass the word after their own -c to a shell.
-_SHELL_STARTERS: Final = frozenset({"flock", "runuser", "su"})
+_SHELL_STARTERS: Final = frozenset({"flock", "runuser", "script", "su"})
 
-# These programs start a command with another environment than their own.
+# These programs, and these options of bwrap and setpriv, give a command another environment.
 _ISOLATING: Final = frozenset({
-    "doas", "docker", "docker-compose", "kubectl", "nerdctl", "podman", "runuser", "ssh", "su",
-    "sudo", "systemd-run",
+    "doas", "docker", "docker-compose", "incus", "kubectl", "lxc", "machinectl", "nerdctl", "oc",
+    "pkexec", "podman", "podman-compose", "runuser", "ssh", "su", "sudo", "systemd-run",
+    "--clearenv", "--reset-env",
 })  # fmt: skip
 
+_CLEARING_OPTIONS: Final = {"env": r"-|-v*i.*|--ignore-environment", "exec": r"-l*c.*"}
+
 _OPTION: Final = re.compile(r"[-+][A-Za-z]+|--[a-z-]*|-")
-_CLEARING_OPTION: Final = re.compile(r"-|-[a-z]*i[a-z]*|--ignore-environment")  # Of `env`.
 
 
 class Script(NamedTuple):
@@ -38,19 +40,22 @@ def scripts_in(words: Sequence[str]) -> Iterator[Script]:
     for index, name in enumerate(names):
         if name in _POSIX_SHELLS | _OTHER_SHELLS:
             letters, position = _options_at(words, index + 1)
-            obstacle = name if name in _OTHER_SHELLS else _obstacle_in(names[:index])
+            obstacle = name if name in _OTHER_SHELLS else _obstacle_in(words[:index])
             has_operand = position < len(words)
             if "c" in letters and has_operand:
                 yield Script(name, position, obstacle)
             elif "s" in letters or not has_operand:
                 yield Script(name, None, obstacle)
         elif name in _SHELL_STARTERS and (after_c := _position_after_c(names, index + 1)):
-            yield Script("sh", after_c, _obstacle_in(names[:after_c]))
+            yield Script("sh", after_c, _obstacle_in(words[:after_c]))
+        elif name == "env":
+            yield from _split_strings(words, index)
 
 
 def _program_name(word: str) -> str:
     is_assignment = "=" in word  # As in "env GIT_SSH=/usr/bin/ssh".
-    if is_assignment:
+    is_users_script = word.endswith("/script") and word != "/usr/bin/script"
+    if is_assignment or is_users_script:
         return word
     return PureWindowsPath(word).name.removesuffix(".exe")  # It knows both kinds of separator.
 
@@ -76,7 +81,7 @@ def _position_after_c(names: Sequence[str], start: int) -> int | None:
     operands = 0
     operands_max = 1 if names[start - 1] == "flock" else 2  # As in "su -s /bin/sh app -c".
     for index in range(start, len(names) - 1):
-        if names[index] in ("-c", "--command"):
+        if re.fullmatch(r"-[a-z]*c|--command", names[index]):
             return index + 1 if operands <= operands_max else None
 
         is_option_or_number = re.fullmatch(r"-.*|[\d.]+", names[index])
@@ -85,10 +90,31 @@ def _position_after_c(names: Sequence[str], start: int) -> int | None:
     return None
 
 
-def _obstacle_in(names: Sequence[str]) -> str:
-    for index, name in enumerate(names):
+def _split_strings(words: Sequence[str], env_index: int) -> Iterator[Script]:
+    """Yield the text of ``env -S``, which has a syntax of its own and may start a shell."""
+    for index in _own_options(words, env_index):
+        if option := re.match(r"-[iv]*S|--split-string", words[index]):
+            position = index + 1 if option[0] == words[index] else index
+            if position < len(words):
+                yield Script("env", position, "env -S")
+
+
+def _obstacle_in(words: Sequence[str]) -> str:
+    for index, name in enumerate(map(_program_name, words)):
         if name in _ISOLATING:
             return name
-        if name == "env" and any(map(_CLEARING_OPTION.fullmatch, names[index + 1 :])):
-            return "env -i"
+
+        if name in _CLEARING_OPTIONS:
+            options = [words[position] for position in _own_options(words, index)]
+            if any(re.fullmatch(_CLEARING_OPTIONS[name], option) for option in options):
+                return "env -i" if name == "env" else "exec -c"
     return ""
+
+
+def _own_options(words: Sequence[str], program_index: int) -> Iterator[int]:
+    """Yield the indexes of the options of ``env`` or ``exec``, which end at the first operand."""
+    index = program_index + 1
+    while index < len(words) and words[index].startswith("-"):
+        yield index
+        has_value = re.fullmatch(r"-[a-z]?[auCPS]|--(argv0|chdir|unset)", words[index])
+        index += 2 if has_value else 1

@@ -3,6 +3,7 @@
 import json
 import os
 import random
+import re
 import shlex
 import shutil
 import subprocess
@@ -70,6 +71,9 @@ SCRIPTS = (
     "eval printf %s \"'<$V>'\"",
     "trap 'printf %s \"<$V>\"' EXIT",
     "echo a | xargs SH -c 'printf %s \"<$V>\"'",
+    "echo a | env X=1 xargs -i SH -c 'printf %s \"<$V>\"'",
+    "env TZ=UTC find . -maxdepth 0 -mtime -7 -exec SH -c 'printf %s \"<$V>\"' ';'",
+    'set -- "<"; printf %s "$1$V>"',
 )
 
 STARTS = (
@@ -81,6 +85,9 @@ STARTS = (
     "env V=other nice -n 1 SH -c",
     "timeout 60 ${UNSET:-SH} -c",
     "flock lock -c",
+    "env -uinput -u i SH -c",
+    "rbash -c",
+    "setpriv --no-new-privs SH -c",
 )
 
 
@@ -91,6 +98,10 @@ def values(seed: str, count: int) -> Iterator[str]:
         pieces = [MARK, *generator.choices(PIECES, k=generator.randrange(8))]
         generator.shuffle(pieces)
         yield "".join(pieces)
+
+
+def is_subscript(value: str) -> bool:
+    return bool(re.search(r"\w\[.*[$`].*\]", value, re.DOTALL))
 
 
 def program_in(folder: Path, command: Sequence[str] | str, more: str, **known: str) -> LocalProgram:
@@ -132,7 +143,7 @@ def test_quoted_value_arrives_unchanged(tmp_path: Path, shell: str, script: str)
         program = program_in(tmp_path, [shell, "-c", script.replace("SH", shell)], "", V=value)
 
         if refusal := value_as_code(program, {}):
-            assert "$((" in script
+            assert is_subscript(value)
             assert MARK not in refusal
         else:
             assert run(program) == f"<{value}>"
@@ -141,11 +152,54 @@ def test_quoted_value_arrives_unchanged(tmp_path: Path, shell: str, script: str)
 @each_shell
 @pytest.mark.parametrize("start", STARTS)
 def test_shell_is_found_behind_other_words(tmp_path: Path, shell: str, start: str) -> None:
-    if start.startswith(("flock", "timeout")) and sys.platform != "linux":
+    if start.startswith(("flock", "rbash", "setpriv", "timeout")) and sys.platform != "linux":
         pytest.skip("The system lacks the program.")
     command = start.replace("SH", shell) + """ 'printf %s "<$V>"'"""
 
     assert run(program_in(tmp_path, command, "", V=HOSTILE)) == f"<{HOSTILE}>"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="Other systems have another `script`.")
+def test_value_arrives_through_a_terminal(tmp_path: Path) -> None:
+    command = """script -qc 'printf %s "$V" >out' /dev/null"""
+
+    run(program_in(tmp_path, command, "", V=HOSTILE))
+
+    assert (tmp_path / "out").read_text() == HOSTILE
+
+
+def test_users_own_script_is_no_shell() -> None:
+    command = expanded_command(["./script", "-c", "$V.toml"], {"V": "a b"}, ".env")
+
+    assert command == (("./script", "-c", "a b.toml"), {}, "")
+
+
+@each_shell
+@pytest.mark.parametrize(
+    ("script", "value"),
+    [
+        ("$V printenv A", f"A={MARK}=/"),
+        ("B=1 $V SH -c 'echo $$A$$B'", f"A={MARK}"),
+        ("SH -c \"if $V printenv A; then echo '$V'; fi\"", f"A={MARK}"),
+        ("A=$V; echo $$A", MARK),
+        ('base=a; echo "$$base$V"', f"/{MARK}?a=b"),
+        ("case a in b) ;; $V) ;; esac", f"{MARK}=="),
+    ],
+)
+def test_value_beside_a_name_is_no_argument(
+    tmp_path: Path, shell: str, script: str, value: str
+) -> None:
+    words = shell, "-c", script.replace("SH", shell)
+    pasted = [variables.expanded(word, {"V": value}) for word in words]
+
+    assert run(program_in(tmp_path, words, "", V=value)) == output_of(pasted, {}, tmp_path)
+
+
+@pytest.mark.parametrize("value", ["[$(id)]", "a[$(id)", "a[`]", "a[$b]", '{"a":["$(id)"]}'])
+def test_value_with_harmless_brackets_arrives(tmp_path: Path, value: str) -> None:
+    command = "bash", "-c", 'test -v "$V" 2>&-; printf %s "$V"'
+
+    assert run(program_in(tmp_path, command, "", V=value)) == value
 
 
 @each_shell
@@ -156,6 +210,9 @@ def test_value_arrives_through_every_key(tmp_path: Path, shell: str) -> None:
         assert run(argument, is_argument=True) == f"<{value}>"
 
         in_env = program_in(tmp_path, through_key, "env.OWN = '$V'", V=value)
+        if value_as_code(in_env, {}):
+            assert is_subscript(value)
+            continue
         assert run(in_env) == f"<{value}><{value}>"
 
         shadowed = program_in(tmp_path, [shell, "-c", 'printf %s "<$V>"'], "env.V = 'a$V'", V=value)
@@ -216,6 +273,11 @@ def test_shell_splits_an_unquoted_value(tmp_path: Path, shell: str, script: str)
         'set -- a b c; x=abcde; echo $$$V $${$V} $${x#$V} "$${x:+$V}"',
         "cat <<'E F'\n$$x $V\nE F\ncat <<'EOF'\n$$x \\ \\$V `a`\\\nEOF\necho '$V'",
         "env -i SH -c 'echo $V'; $ECHO a$V; echo $V >&$ONE",
+        """x=3a3; echo "$${x#'$V'}" "$${x%$V}" "$${x%"$V"}" "$${y:-'$V'}" """,
+        "$ROOT=1 printenv root; A=1 ${ROOT}_$V=$V SH -c 'printenv root_3; $ECHO=2 printenv echo'",
+        'DB_root=a; DB_root_3=b; echo $$DB_$ROOT "$$DB_${ROOT}_$V" $$DB_root$PWD',
+        "env -u A -i SH -c 'echo $V'; env - SH -c 'echo $V'; env -S 'SH -c \"echo $V\"'",
+        "bash -c \"exec -a name -c SH -c 'echo $V'\"",
     ],
 )
 @each_shell
@@ -245,9 +307,20 @@ def test_script_that_is_one_variable_is_code(tmp_path: Path, script: str) -> Non
         ("sh -c 'echo $(($V + 1))'", "Set V to a number."),
         ("bash -c '[[ $V -gt 1 ]]'", "Change the value"),
         ("bash -c 'n=$V; let n++'", "Change the value"),
+        ("bash -c 'printf -v \"$V\" x'", "Change the value"),
+        ("bash -c 'test -v \"$V\"'", "Change the value"),
+        ("sh -c '$V=1 true'", "letters and digits"),
+        ("sh -c 'echo $$DB_$V'", "letters and digits"),
         ("bash -c 'echo {1..$V}'", "letters and digits"),
         ("sh -c 'echo $$$V'", "letters and digits"),
         ("env -i sh -c 'echo $V'", "write $$V"),
+        ("env -C /srv -i sh -c 'echo $V'", "write $$V"),
+        ("env -S 'sh -c \"echo $V\"'", "write $$V"),
+        ("env --split-string='sh -c \"echo $V\"'", "write $$V"),
+        ("bash -c 'exec -c sh -c \"echo $V\"'", "write $$V"),
+        ("setpriv --reset-env sh -c 'echo $V'", "write $$V"),
+        ("bwrap --clearenv sh -c 'echo $V'", "write $$V"),
+        ("incus exec box -- sh -c 'echo $V'", "write $$V"),
         ("docker run image sh -c 'echo $V'", "write $$V"),
         ("sh -c 'sudo sh -c \"echo $V\"'", "write $$V"),
         ("su -s /bin/sh app -c 'echo $V'", "write $$V"),
