@@ -182,6 +182,8 @@ class Survey(msgspec.Struct, frozen=True, kw_only=True):
 
     # The runs of one-time jobs that an interrupted deploy left, as {job: {job_key: version}}.
     unrecorded_runs: dict[str, dict[str, _Text]]
+    # The keys of those runs that have succeeded, by job.
+    unrecorded_successes: dict[str, set[str]]
 
     # The identity with which the machine obtains its programs' tokens, or "" for an admin.
     token_holder: _Text

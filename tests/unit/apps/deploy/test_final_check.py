@@ -1,5 +1,6 @@
 """Tests for the releases that a plain rollback skips, because they have failed the final check."""
 
+import functools
 from pathlib import Path
 
 import pytest
@@ -7,10 +8,11 @@ import pytest
 from tests.unit.apps.deploy.fleet import Fleet
 from tests.unit.apps.deploy.tables import service
 from tests.unit.apps.deploy.team import Team
-from waypost._base.protocol.native.applications import ApplicationRecord, RecordedRelease
+from waypost._apps.deploy.on_machine.machine import Machine
+from waypost._base.protocol.native.applications import ApplicationRecord, Departure, RecordedRelease
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._base.protocol.versions import V3
-from waypost.errors import Rejected
+from waypost.errors import Rejected, Unavailable
 
 pytestmark = pytest.mark.slow
 
@@ -22,6 +24,7 @@ class Shop(Team):
 
     def __init__(self, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
         super().__init__(fleet, monkeypatch)
+        self.text = TEXT
         self.bad = set[str]()
         self.names = dict[str, str]()
         fleet.registry.version = V3
@@ -33,13 +36,18 @@ class Shop(Team):
         return self.fleet.registry.record
 
     @property
+    def last_good(self) -> str:
+        codes = {name: code for code, name in self.names.items()}
+        return codes[Path(self.record.last_good).name]
+
+    @property
     def api(self) -> str:
         (title,) = self.fleet.m1.booted
         name = title.split()[1].partition(".")[0]
         return (self.fleet.m1.root / "releases/shop" / name / "code").read_text()
 
     def release(self, code: str) -> bool:
-        self.write(code, TEXT)
+        self.write(code, self.text)
         has_succeeded = self.deploy()
         self.names[code] = Path(self.record.current).name
         return has_succeeded
@@ -70,7 +78,7 @@ def shop(fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Shop:
 def test_rollbacks_skip_a_release_that_has_broken_a_caller(shop: Shop) -> None:
     for _ in range(2):
         assert not shop.release("bad")
-        assert Path(shop.record.last_good).name == shop.names["b"]
+        assert shop.last_good == "b"
     assert shop.release("c")
 
     assert [shop.roll_back(), shop.roll_back()] == ["b", "a"]
@@ -120,6 +128,72 @@ def test_rollback_that_fails_the_check_disqualifies_its_target(shop: Shop) -> No
     assert shop.roll_back() == "a"
 
 
+@pytest.mark.parametrize("fails", [True, False])
+def test_rollbacks_lead_past_a_release_that_was_shipped_again(shop: Shop, fails: bool) -> None:
+    assert shop.release("c")
+    shop.bad = {"b"} if fails else set()
+    assert shop.release("b") != fails
+
+    assert [shop.roll_back(), shop.roll_back()] == ["c", "a"]
+
+
+@pytest.mark.parametrize("accepts_pass", [True, False])
+def test_deploy_succeeds_only_if_the_registry_has_recorded_its_pass(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, accepts_pass: bool
+) -> None:
+    write = Machine.write_record
+    before = shop.record.current
+
+    def write_until_the_end(
+        machine: Machine, record: ApplicationRecord, number: int, departures: list[Departure]
+    ) -> None:
+        is_pass = record.last_good != before
+        if not record.is_deploying or (is_pass and not accepts_pass):
+            raise Unavailable("The registry has no leader.")
+        write(machine, record, number, departures)
+
+    monkeypatch.setattr(Machine, "write_record", functools.wraps(write)(write_until_the_end))
+
+    assert shop.release("c") == accepts_pass
+
+    assert shop.last_good == ("c" if accepts_pass else "b")
+    assert ("is not recorded as good" in " ".join(shop.fleet.output)) != accepts_pass
+
+
+def test_release_that_leaves_a_caller_broken_is_skipped(shop: Shop) -> None:
+    shop.bad = {"bad", "still bad"}
+    assert not shop.release("bad")
+    assert shop.release("still bad")
+    assert "has not repaired web" in " ".join(shop.fleet.output)
+    assert shop.release("c")
+
+    assert shop.roll_back() == "b"
+
+
+def test_caller_that_has_failed_under_a_good_release_disqualifies_none(shop: Shop) -> None:
+    shop.bad = {"b", "c"}
+
+    assert shop.release("c")
+
+    assert shop.last_good == "c"
+
+
+@pytest.mark.parametrize("is_older", [True, False])
+def test_repair_is_good_despite_an_unrelated_fault(shop: Shop, is_older: bool) -> None:
+    shop.text += service("db", "m2", version="1")
+    assert shop.release("c")
+    shop.fleet.now_s += 600
+    if is_older:
+        shop.fleet.m2.modes["db 1"] = "unhealthy"
+    assert not shop.release("bad")
+    assert shop.last_good == "c"
+    shop.fleet.m2.modes["db 1"] = "unhealthy"
+
+    assert not shop.release("repair")
+
+    assert shop.last_good == "repair"
+
+
 def test_failed_restart_disqualifies_no_release(shop: Shop) -> None:
     shop.bad = {"b"}
     assert not shop.deploy(restarted=["web"], skips_canaries=True)
@@ -145,7 +219,6 @@ def test_unhealthy_program_disqualifies_only_the_release_that_has_broken_it(
     assert not shop.release("c")
     assert not shop.release("d")
 
-    # In the second case, d finds web unhealthy, so d itself counts.
     assert shop.roll_back() == target
 
 

@@ -86,7 +86,27 @@ def test_success_of_a_version_outlasts_other_versions_and_a_removal(fleet: Fleet
     fleet.install("r3", CREDIT)
 
     assert started(fleet) == []
+    assert "If its work is gone since the removal, add --restart credit" in " ".join(fleet.output)
+
+    assert fleet.deploy("r3", restart="credit")
+
+    assert started(fleet) == ["credit"]
     assert stored(fleet) == []
+
+
+@pytest.mark.parametrize("is_trusted", [True, False])
+def test_success_on_a_trusted_machine_counts_after_a_move(fleet: Fleet, is_trusted: bool) -> None:
+    old, new = ("m1", "m2") if is_trusted else ("m2", "m1")
+    fleet.m2.grants = ("credit",)
+    fleet.release("r1", job("credit", old, version="1"), credit="slow")
+    fleet.after[f"start credit 1 {old}"] = fleet.kill
+    assert not fleet.deploy("r1")
+    fleet.after.clear()
+    fleet.sleep(SLOW_S)
+
+    fleet.install("r2", job("credit", new, version="1"))
+
+    assert started(fleet) == ([] if is_trusted else ["credit"])
 
 
 @pytest.mark.parametrize("text", [job("credit"), worker("mail")])

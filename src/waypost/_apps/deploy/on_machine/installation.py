@@ -144,14 +144,25 @@ class Installation:
 
         The result maps each program to its runs, as versions by job key.
         """
-        jobs = {unit: mark for unit, mark in self._leftovers(program=None).items() if mark.job_key}
-        marks = [jobs[unit] for unit, state in states_of(jobs).items() if not state.has_ended]
-        marks += self.state.successes.marks().values()
-
         runs = dict[str, dict[str, str]]()
-        for mark in marks:
+        for mark, _ in self._unrecorded_marks():
             runs.setdefault(mark.program, {})[mark.job_key] = mark.version
         return runs
+
+    def unrecorded_successes(self) -> dict[str, set[str]]:
+        """Return the job keys of the unrecorded runs that have succeeded, by program."""
+        keys = dict[str, set[str]]()
+        for mark, has_succeeded in self._unrecorded_marks():
+            if has_succeeded:
+                keys.setdefault(mark.program, set()).add(mark.job_key)
+        return keys
+
+    def _unrecorded_marks(self) -> list[tuple[Mark, bool]]:
+        """Return the mark of each unrecorded run, and whether it has succeeded."""
+        jobs = {unit: mark for unit, mark in self._leftovers(program=None).items() if mark.job_key}
+        states = states_of(jobs).items()
+        runs = [(jobs[unit], state.is_active) for unit, state in states if not state.has_ended]
+        return runs + [(mark, True) for mark in self.state.successes.marks().values()]
 
     def local_spec(self, name: str) -> LocalSpec:
         """Return a program's settings, with the state of its user and its folders here."""

@@ -153,6 +153,7 @@ class Machine:
             confirmations=installation.accepted.confirmations(),
             damaged=installation.accepted.damaged(),
             unrecorded_runs=installation.unrecorded_runs(),
+            unrecorded_successes=installation.unrecorded_successes(),
             token_holder=access.token_holder,
             namespace=release.namespace,
             machine_id=installation.machine_id,

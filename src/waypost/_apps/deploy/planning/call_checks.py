@@ -113,6 +113,7 @@ class CallChecks:
         # The latest result for each program and version.
         self._watches = dict[tuple[str, str], _Watch]()
         self._services = [step for step in context.plan.steps if step.kind == "service"]
+        self.still_failing = set[str]()  # The services about which the final check only warns.
 
     def before_stop(self, step: Step) -> RecentCalls | None:
         """Return the calls of a service whose old replicas will not run beside the new ones."""
@@ -177,6 +178,7 @@ class CallChecks:
             self._reporter.warning(
                 f"{step.name} {version} already failed before this deploy. {comparison} {log}"
             )
+            self.still_failing.add(step.name)
             return True
 
         if watch is None:

@@ -17,7 +17,7 @@ from waypost._apps.deploy.planning.context import DeployContext
 from waypost._apps.deploy.planning.plan import listed
 from waypost._apps.deploy.planning.procedures import Releaser
 from waypost._apps.deploy.planning.recognition import stale_tokens
-from waypost._apps.deploy.planning.record import is_retry
+from waypost._apps.deploy.planning.record import cleared, is_retry, runs_failed_release
 from waypost._apps.deploy.planning.reporting import (
     describe_removal,
     describe_withdrawal,
@@ -86,8 +86,7 @@ class Deploy:
         self._fleet.lead.prepare_registry(canaries)
 
         try:
-            if not is_retry(self.plan.record, self.plan.attempt.release.folder):
-                self._unhealthy_before = self._releaser.unhealthy_unchanged()
+            self._note_old_faults()
             self._begin()
             if self._options.intent == "removal":
                 self._await_unrecorded_runs()
@@ -102,6 +101,17 @@ class Deploy:
             self._withdraw(self._schedule.current)
             return False
         return True
+
+    def _note_old_faults(self) -> None:
+        """Note the programs that already fail, so that they do not count against this release."""
+        unhealthy = self._releaser.unhealthy_unchanged()
+        faulty = unhealthy | {name for name, _ in self._context.failing_before}
+        if runs_failed_release(self.plan.record):
+            faulty &= cleared(self.plan.record)
+        self._writer.note_cleared(faulty)
+
+        if not is_retry(self.plan.record, self.plan.attempt.release.folder):
+            self._unhealthy_before = unhealthy
 
     def _begin(self) -> None:
         """Let each machine undo an interrupted deploy, and tell it which programs keep running."""
@@ -154,27 +164,50 @@ class Deploy:
                     "machine, or with other 'machines'."
                 )
                 return False
-            if has_passed and is_applied:
-                self._writer.note_final_check(has_passed=True)
-            return is_healthy and is_applied
         except WaypostError as error:
             self._reporter.warning(
                 f"The release runs, but its file is not applied. {error.message}"
             )
             return False
 
+        if has_passed and is_applied and not self._record_pass():
+            return False
+        return is_healthy and is_applied
+
+    def _record_pass(self) -> bool:
+        """Return True once the registry knows that the release is good."""
+        try:
+            self._writer.record_final_check(has_passed=True)
+        except WaypostError as error:
+            self._reporter.warning(
+                f"The release runs, but is not recorded as good. {error.message}"
+            )
+            return False
+        return True
+
     def _final_check(self) -> tuple[bool, bool]:
         """Return whether all programs work, and whether the release is free of blame."""
         faulty = self._schedule.wait_for(self._releaser.check_doubtful())
         faulty |= self._schedule.wait_for(self._releaser.calls.check_accepted())
-        have_stayed_up = self._releaser.check_started()
-        has_passed = have_stayed_up and faulty <= self._unhealthy_before
+        crashed = self._releaser.check_started()
+        has_passed = not crashed and faulty <= self._unhealthy_before
 
         # If the release worked until this deploy, the cause is elsewhere, such as in a new secret.
         is_repetition = self.plan.attempt.release.folder == self.plan.record.current
         if not (has_passed or is_repetition):
-            self._writer.note_final_check(has_passed=False)
-        return have_stayed_up and not faulty, has_passed
+            self._writer.record_final_check(has_passed=False)
+
+        if runs_failed_release(self.record):  # A release counts as failed until it has passed.
+            failing = crashed | faulty | self._releaser.calls.still_failing
+            suspects = failing - cleared(self.record)
+            self._writer.note_cleared(self.record.programs.keys() - suspects)
+            if has_passed and suspects:
+                self._reporter.warning(
+                    "A plain rollback will skip this release, because it has not repaired "
+                    f"{listed(suspects)}, which a failed release may have broken."
+                )
+                has_passed = False
+        return not (crashed or faulty), has_passed
 
     def _finish_removal(self) -> bool:
         """Record the application's end, and return True if nothing of it remains in force."""

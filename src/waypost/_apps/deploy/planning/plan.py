@@ -8,6 +8,7 @@ from waypost._apps.deploy.messages import (
     AcceptedVersion,
     LocalSpec,
     ProgramSpec,
+    is_key_of_version,
     job_key_of,
     namespace_change,
 )
@@ -168,6 +169,7 @@ class _Planner:
         is_forward: bool,
     ) -> None:
         self._is_forward = is_forward
+        self._follows_removal = bool(record.completed) and not record.current
         self._fleet = fleet
         self._attempt = attempt
         self._options = options
@@ -219,7 +221,7 @@ class _Planner:
             salt = str(self.record.deploy)
             versions = {name: versioning.for_key(old, salt) for name, old in step.versions.items()}
             step = step._replace(versions=versions, batches=[[name] for name in versions])
-        elif self.record.completed and not self.record.current and not step.batches:
+        elif self._follows_removal and not step.batches:
             self.warnings.append(
                 f"{step.name} is skipped, because it has already succeeded. If its work is gone "
                 f"since the removal, add --restart {step.name}."
@@ -401,6 +403,7 @@ class _Planner:
             key = job_rounds.key_of(self.record, step.name, folder, is_forward=self._is_forward)
         own_runs = [name for name, accepted in step.old.items() if accepted.job_key == key]
         self._adopt_successes(step, step.versions.keys() & own_runs)
+        self._adopt_unrecorded_successes(step, key)
 
         succeeded_on = self.record.successes.get(step.name, {}).get(key, ())
         is_on_several = step.spec.machines == "all" or len(step.versions) > 1
@@ -466,6 +469,20 @@ class _Planner:
         for machine, accepted in step.old.items():
             if accepted.job_key and machine in machines:
                 self.record = with_success(self.record, step.name, accepted.job_key, [machine])
+
+    def _adopt_unrecorded_successes(self, step: Step, key: str) -> None:
+        """Record the successes for a key that an interrupted deploy has left, and no step accepts.
+
+        A step accepts those of its own machines, and so installs the job there. After a removal,
+        a ``version`` that has succeeded is skipped instead.
+        """
+        machines = set(self._fleet.trusted) - step.versions.keys()
+        if self._follows_removal and is_key_of_version(key):
+            machines.update(step.versions)
+
+        for machine in machines:
+            if key in self._fleet.surveys[machine].unrecorded_successes.get(step.name, ()):
+                self.record = with_success(self.record, step.name, key, [machine])
 
     def _local_specs(self, name: str) -> dict[str, LocalSpec]:
         """Return a program's settings on each machine on which the file places it."""

@@ -640,8 +640,8 @@ class Releaser:
                 self._report_kept(step)
         return unhealthy
 
-    def check_started(self) -> bool:
-        """Return True if no replica that this deploy has started and accepted has crashed."""
+    def check_started(self) -> set[str]:
+        """Return the programs of which a replica has crashed since this deploy accepted it."""
         steps = [step for step in self.done if step.kind != "job"]
 
         crashes = dict[str, str]()
@@ -655,7 +655,7 @@ class Releaser:
             if crash := crashes.get(step.name):
                 why = f"{crash} after its successful start. Deploy a fix, or roll back."
                 self._report_unhealthy(step, why)
-        return not crashes
+        return set(crashes)
 
     def _is_needed_later(self, step: Step) -> bool:
         """Return True if a later step starts a program that depends on this one."""

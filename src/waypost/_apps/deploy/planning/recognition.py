@@ -59,7 +59,12 @@ def recognize(fleet: Fleet, record: ApplicationRecord, state: ApplicationState) 
             notes.append(f"{other} is now called {name}.")
         else:
             surveys[name] = replace(
-                survey, accepted={}, confirmations={}, damaged=(), unrecorded_runs={}
+                survey,
+                accepted={},
+                confirmations={},
+                damaged=(),
+                unrecorded_runs={},
+                unrecorded_successes={},
             )
             copies.append(name)
             notes.append(f"{name} has the units of {other}, so it gets its own in their place.")

@@ -42,6 +42,9 @@ _NAMES_MAX: Final = 50
 # The number of one-time jobs that a record remembers, which allows a new name in each release.
 _JOBS_MAX: Final = 200
 
+# The entry of `rejections` with the programs that no failed release can have broken.
+_CLEARED: Final = "/cleared"
+
 # The length of a record's id, which is enough that two clusters never have the same id.
 _ID_BYTES: Final = 8
 
@@ -158,10 +161,29 @@ def with_success(
 
 def with_failed(record: ApplicationRecord, folders: Collection[str]) -> ApplicationRecord:
     """Set the accepted releases that a plain rollback skips."""
+    return _with_entry(record, FAILED_RELEASES, folders)
+
+
+def cleared(record: ApplicationRecord) -> set[str]:
+    """Return the programs that failed before a failed release came, or worked in its check."""
+    return set(record.rejections.get(_CLEARED, ()))
+
+
+def with_cleared(record: ApplicationRecord, names: Collection[str]) -> ApplicationRecord:
+    return _with_entry(record, _CLEARED, names)
+
+
+def runs_failed_release(record: ApplicationRecord) -> bool:
+    """Return True if any program may run from a release whose deploy has not succeeded."""
+    is_half_deployed = not set(record.unfinished) <= {record.current}
+    return is_half_deployed or record.current in record.failed_folders
+
+
+def _with_entry(record: ApplicationRecord, key: str, names: Collection[str]) -> ApplicationRecord:
     rejections = dict(record.rejections)
-    rejections.pop(FAILED_RELEASES, None)
-    if folders:
-        rejections[FAILED_RELEASES] = tuple(sorted(folders))
+    rejections.pop(key, None)
+    if names:
+        rejections[key] = tuple(sorted(names))
     return replace(record, rejections=rejections)
 
 
@@ -302,6 +324,7 @@ def _with_history(record: ApplicationRecord, count: int) -> ApplicationRecord:
         successes=_shortened_successes(record, folders, count),
         rejections=_latest(rejections, _NAMES_MAX),
     )
+    shortened = with_cleared(shortened, cleared(record))
     return with_failed(shortened, {record.current, *folders}.intersection(record.failed_folders))
 
 

@@ -20,7 +20,7 @@ from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import with_round
 from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.planning.plan import Plan
-from waypost._apps.deploy.planning.record import bounded, with_failed, with_success
+from waypost._apps.deploy.planning.record import bounded, with_cleared, with_failed, with_success
 from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.application_requests import validate_put_application
 from waypost._base.protocol.native.applications import (
@@ -52,7 +52,8 @@ class RecordWriter:
        - ``finish_step`` forgets the placements on the machines that it has left.
 
     4. ``complete`` accepts the release, and retires the placements on all absent machines.
-    5. ``close`` records the end of the deploy, with the result of ``note_final_check``.
+    5. ``record_final_check`` says whether the release is good.
+    6. ``close`` records the end of the deploy.
 
     Attributes:
         number: The number of this deploy.
@@ -113,6 +114,10 @@ class RecordWriter:
         # because that copy would later replace the other deploy's record.
         self._write_to_registry()
 
+    def note_cleared(self, names: Collection[str]) -> None:
+        """Let the next write name the programs that no failed release can have broken."""
+        self.record = with_cleared(self.record, names)
+
     def place_running_versions(self) -> None:
         """Place the old versions that keep running, which an interrupted deploy may have missed."""
         # The machines have rewritten their units since the survey, perhaps with another build.
@@ -142,13 +147,16 @@ class RecordWriter:
         self.record = replace(self.record, completed=self.number, unfinished=())
         self._write()
 
-    def note_final_check(self, *, has_passed: bool) -> None:
-        """Let the next write say whether a plain rollback may return to this release."""
+    def record_final_check(self, *, has_passed: bool) -> None:
+        """Record whether a plain rollback may return to this release."""
         folder = self._plan.attempt.release.folder
-        failed = set(self.record.failed_folders)
-        self.record = with_failed(
-            self.record, failed - {folder} if has_passed else failed | {folder}
-        )
+        before = set(self.record.failed_folders)
+        failed = before - {folder} if has_passed else before | {folder}
+        if has_passed:
+            self.note_cleared(())
+        if failed != before:
+            self.record = with_failed(self.record, failed)
+            self._write()
 
     def end_tokens(self, names: Iterable[str]) -> None:
         """Revoke the tokens of some programs on the absent machines where they are retired."""
@@ -244,12 +252,17 @@ class RecordWriter:
         is_shipped_forward = shipping is not None and self._options.intent != "rollback"
         is_other = release.folder not in (self.record.current, self.record.last_good)
         is_successor = is_shipped_forward and is_other
-        if is_successor:
-            release = replace(release, previous=self.record.last_good)
-        if is_successor or not release.is_accepted:
-            self.note_final_check(has_passed=False)  # The deploy may not live to make that check.
-
         releases = {earlier.folder: earlier for earlier in self.record.releases}
+        if is_successor and release.previous != self.record.last_good:
+            # The release leaves its old place in the chain, which must still lead further back.
+            for later in self.record.releases:
+                if later.previous == release.folder:
+                    releases[later.folder] = replace(later, previous=release.previous)
+            release = replace(release, previous=self.record.last_good)
+
+        if is_successor or not release.is_accepted:  # The deploy may not live to check it.
+            self.record = with_failed(self.record, {*self.record.failed_folders, release.folder})
+
         if not release.is_accepted:  # The accepted ones are in the order of their first acceptance.
             releases.pop(release.folder, None)
         releases[release.folder] = replace(release, is_accepted=True)

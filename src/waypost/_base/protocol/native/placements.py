@@ -97,7 +97,8 @@ class ApplicationHealth(msgspec.Struct, frozen=True):
     releases: list[str] = []
     """The names of the latest accepted releases, newest first, for ``--rollback --to``."""
     last_good_release: str = ""
-    """The current release, or the one before it if its deploy has failed, or else ""."""
+    """The current release if it is good, or else the last good one before it. It is "" if none is
+    known, as after a failed deploy without ``--from``."""
 
 
 class ApplicationList(msgspec.Struct, frozen=True):
