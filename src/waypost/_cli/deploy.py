@@ -196,7 +196,7 @@ def deploy(
     folder by default, and must be the current release for --restart and --remove.
 
     \b
-    Exit codes: 0 deployed, 5 rejected, failed, not healthy, interrupted or not enforced.
+    Exit codes: 0 deployed, 5 rejected, failed, not healthy or not enforced, 130 Ctrl-C.
     Before any change: 3 a machine is unreachable, 4 refused, 64 invalid file.
     """
     # A deploy starts this command again on each machine, with a hidden option. That process only
