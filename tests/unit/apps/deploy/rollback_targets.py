@@ -4,7 +4,8 @@
    that had passed, and was already running, is not the cause of such a failure.
 2. After a command that has failed, even on a full disk, it goes to the last good release before it.
 3. After a successful deploy, it also does. A release is good if its deploy has succeeded, or has
-   failed only because db, which it leaves unchanged, was already unhealthy.
+   failed only because db, which it leaves unchanged, was already unhealthy. That excludes a fault
+   of db which a failed release may have caused.
 
 No user can tell how far an interrupted command has come, so after one only the first rule holds.
 """
@@ -34,6 +35,8 @@ class Attempt(NamedTuple):
     """The release that runs afterward."""
     has_fault: bool
     """Whether the history has given it a cause to fail."""
+    breaks_db: bool
+    """Whether db's calls fail while the release runs."""
 
 
 class _Target(NamedTuple):
@@ -67,6 +70,13 @@ class RollbackTargets:
         # An earlier attempt of this very release may have made db unhealthy.
         if attempt.result == "unhealthy db" and attempt.release in self._begun - self._good:
             attempt = attempt._replace(result="failure", may_pass=False)
+
+        # So may an earlier release that has failed, unless its final check has shown otherwise.
+        is_unchecked = self._since_success & {"interruption", "failure", "full disk"}
+        if attempt.result == "unhealthy db" and is_unchecked and self._running not in self._good:
+            attempt = attempt._replace(result="failure")
+        if attempt.result == "success" and attempt.breaks_db and self._running not in self._good:
+            attempt = attempt._replace(result="failure")
 
         if attempt.result == "success":
             self._target = self._target_after_success(attempt)

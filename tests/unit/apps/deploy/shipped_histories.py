@@ -443,6 +443,7 @@ class ShippedHistory:
             started=self._started,
             running=running,
             has_fault=has_fault,
+            breaks_db=self._broken.get(running) == "db",
         )
         self._targets.after_command(attempt)
 
