@@ -32,6 +32,7 @@ from waypost._client.consumer.cached_service import (
     site_ages_ms,
 )
 from waypost._client.core import ClientCore
+from waypost._client.link.channel import GiveUp
 from waypost._client.link.connection import NodeConnection
 from waypost.errors import TimedOut, Unavailable
 from waypost.model import Instance, Query, Record, Revision, ServiceName, Source
@@ -146,7 +147,7 @@ class Lookup:
 
     async def _connect(self) -> NodeConnection:
         """Wait for a connection. With a cached result, try each address only once."""
-        give_up = "if_never_connected" if self._fallback() is None else "always"
+        give_up: GiveUp = "if_never_connected" if self._fallback() is None else "always"
         return await self._core.channel.connected(give_up=give_up)
 
     def _request(self) -> wire.Resolve:

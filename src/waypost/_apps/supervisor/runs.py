@@ -42,7 +42,7 @@ from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT
 from waypost._base.protocol.native import provider_wire, wire
 from waypost._base.protocol.native.commands import Outcome, RecordRun, Refused
 from waypost._base.protocol.native.programs import REPLICAS_MAX, ProgramList
-from waypost._client.link.channel import Channel
+from waypost._client.link.channel import Channel, GiveUp
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.write_sender import WriteSender
 from waypost._client.settings.options import TIMEOUT_S, connect_options
@@ -249,7 +249,7 @@ class Recorder:
         self._has_ended = True
         self._cancel_task()
 
-        give_up = "if_never_connected" if self._kind == "job" else "always"
+        give_up: GiveUp = "if_never_connected" if self._kind == "job" else "always"
         try:
             async with channel.unless_silent(), silence_timeout(TIMEOUT_S) as progress:
                 await channel.reconnect(give_up=give_up)

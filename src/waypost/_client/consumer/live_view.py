@@ -225,9 +225,12 @@ class LiveView:
             Unavailable: The registry is unreachable and nothing is cached.
             WaypostError: The registry rejected the client or the watch.
         """
-        if self.is_loaded:
-            return
+        if not self.is_loaded:
+            await self._load(timeout_s)
+            if self.view.source == "disk":
+                self._context.warn_of_disk_cache(self.service, self.age_s)
 
+    async def _load(self, timeout_s: float) -> None:
         try:
             async with asyncio.timeout(timeout_s):
                 while not self.is_loaded:
@@ -240,9 +243,6 @@ class LiveView:
             self.load_from_cache()
             if not self.is_loaded:
                 raise self._timeout_error(timeout_s) from None
-
-        if self.view.source == "disk":
-            self._context.warn_of_disk_cache(self.service, self.age_s)
 
     def _timeout_error(self, timeout_s: float) -> Unavailable:
         if self._context.channel.is_turned_away:
