@@ -4,7 +4,7 @@ The patches follow these rules:
 
 - A patch replaces a method of a class, so it also reaches existing clients and subclasses. The
   method is one that runs again for each redirect.
-- A request goes to a proxy that the program has chosen (``_client.calls.chosen_proxy``), and a
+- A request goes to a proxy that the program has chosen (``_chosen_proxy``), and a
   redirect leads to a service only from a service (``_client.calls.redirects``).
 - The replacement is a plain function. That is faster than a wrapper from the wrapt package, and a
   tracing library does not mistake it for its own wrapper when the tracing is uninstalled.

@@ -174,7 +174,7 @@ def test_cached_result_is_shown_with_a_warning(cli: Cli) -> None:
         cli.run("register", "cached", "--port", "8000", "--ttl", "0", server=server)
         first = cli.run("resolve", "cached", server=server)
 
-    again = cli.run("resolve", "cached", server=server)
+    again = cli.spawn("resolve", "cached", server=server)
 
     assert again.code == 0
     assert again.json["source"] == "disk"
@@ -193,7 +193,7 @@ def test_restored_registry_is_not_called_unreachable(cli: Cli) -> None:
     cli.run("snapshot", "restore", backup, data)
 
     with NodeProcess(data, address=server):
-        assert "no confirmed result" in cli.run("resolve", "cached", server=server).err
+        assert "no confirmed result" in cli.spawn("resolve", "cached", server=server).err
 
 
 def test_unreachable_registry_without_cache_exits_with_3(cli: Cli) -> None:

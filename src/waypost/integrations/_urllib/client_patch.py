@@ -17,8 +17,8 @@ from typing import Any, Final
 
 from waypost.integrations._client_patches import balancer_for, is_service
 lazy from waypost._client.calls.balancer import router_of
-lazy from waypost._client.calls.chosen_proxy import is_chosen
 lazy from waypost._client.calls.redirects import refusal_of_redirect
+lazy from waypost.integrations._chosen_proxy import is_chosen
 lazy from waypost.integrations._urllib.call import open_by_name
 
 # The URL whose redirect urllib is following.

@@ -33,12 +33,12 @@ from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.outcome import Outcome
 from waypost._client.calls.balancer import Balancer, router_of
 from waypost._client.calls.call import AsyncCall
-from waypost._client.calls.chosen_proxy import is_chosen
 from waypost._client.calls.open_body import OpenBody, OpenWebSocket, SocketProxy, is_websocket
 from waypost._client.calls.redirects import as_called, refusal_of_redirect, with_scheme
 from waypost._client.calls.request import HeaderItems, bytes_of
 from waypost._client.calls.route import Route
 from waypost._client.calls.router import CallRouter
+from waypost.integrations._chosen_proxy import is_chosen
 from waypost.integrations.aiohttp._connections import Attempt, Connector
 from waypost.integrations.aiohttp._internals import call_identity, total_timeout
 from waypost.integrations.aiohttp._redirects import redirected_by, send_to_other_host

@@ -20,11 +20,11 @@ from waypost._base.protocol.calls.destinations import Destination, GrpcPort
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.calls.balancer import Balancer, router_of
 from waypost._client.calls.call import CONNECT_S, BalancedCall
-from waypost._client.calls.chosen_proxy import is_chosen
 from waypost._client.calls.instance_pools import InstancePools
 from waypost._client.calls.request import text_of
 from waypost._client.calls.router import LITERAL, SUFFIX, candidates_of
 from waypost._client.consumer.service import LiveService
+from waypost.integrations._chosen_proxy import is_chosen
 from waypost.integrations.grpc._internals import layers_of
 from waypost.model import Instance, dotted_name, validate_service
 

@@ -19,7 +19,7 @@ from waypost.integrations._client_patches import (
 )
 from waypost.integrations.httpx._internals import IGNORES_ENVIRONMENT, annotate_requests
 lazy from waypost._base.net.host_port import url_host
-lazy from waypost._client.calls.chosen_proxy import is_chosen
+lazy from waypost.integrations._chosen_proxy import is_chosen
 lazy from waypost.integrations._library_changes import warn_of_missing
 lazy from waypost.integrations.httpx._deferred_context import DeferredContext
 lazy from waypost.integrations.httpx._transports import transport_over

@@ -18,10 +18,10 @@ from typing import Any, ClassVar, Final, Self, TypedDict, Unpack
 
 from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.calls.balancer import Balancer, router_of
-from waypost._client.calls.chosen_proxy import is_chosen
 from waypost._client.calls.instance_pools import InstancePools
 from waypost._client.calls.redirects import refusal_of_redirect, with_scheme
 from waypost.integrations import REDIRECTED_BY
+from waypost.integrations._chosen_proxy import is_chosen
 from waypost.integrations.httpx._call import AsyncHttpxCall, SyncHttpxCall, TransportState
 from waypost.integrations.httpx._connections import InstanceTransport
 from waypost.integrations.httpx._deferred_context import DeferredContext

@@ -12,12 +12,12 @@ from urllib3 import exceptions
 
 from waypost._base.protocol.calls.destinations import Destination
 from waypost._client.balance.endpoint import TrackedEndpoint
-from waypost._client.calls.chosen_proxy import is_chosen
 from waypost._client.calls.instance_pools import InstancePools
 from waypost._client.calls.redirects import as_called, refusal_of_redirect, with_scheme
 from waypost._client.calls.route import Route
 from waypost._client.calls.router import CallRouter
 from waypost.integrations import REDIRECTED_BY
+from waypost.integrations._chosen_proxy import is_chosen
 from waypost.integrations.requests._sessions import SESSION_PROXIES
 from waypost.integrations.urllib3._call import Urllib3Call, run_with_retry
 from waypost.integrations.urllib3._connections import InstanceManager

@@ -6,8 +6,8 @@ An adapter sees neither the session nor the responses of the session's other ada
 from functools import cache, wraps
 from typing import Any, Final
 
-from waypost._client.calls.chosen_proxy import TRUSTS_ENVIRONMENT
 from waypost.integrations import REDIRECTED_BY
+from waypost.integrations._chosen_proxy import TRUSTS_ENVIRONMENT
 
 # The attribute of a request with `session.proxies`, which the environment can override.
 SESSION_PROXIES: Final = "waypost_session_proxies"

@@ -12,7 +12,7 @@ from typing import Any
 from waypost.integrations._client_patches import POOLS, balancer_for, is_service, require
 from waypost.integrations._patches import UnsupportedVersionError
 lazy from waypost._base.net.host_port import url_host
-lazy from waypost._client.calls.chosen_proxy import is_chosen
+lazy from waypost.integrations._chosen_proxy import is_chosen
 lazy from waypost.integrations.urllib3._patched_pool import open_by_name
 
 
