@@ -1,6 +1,7 @@
 """Serves the local ports, and lets their calls end when the proxy stops."""
 
 import asyncio
+import selectors
 import ssl
 import threading
 from collections.abc import Callable, Sequence
@@ -104,13 +105,26 @@ class Proxy:
             async with asyncio.TaskGroup() as group:  # The failure of a task ends the proxy.
                 tasks = [group.create_task(self._maintain(port)) for port in self._ports]
                 await asyncio.shield(asyncio.wrap_future(self._stopping))
-                await asyncio.sleep(LOOK_S)  # A program may have connected just before it exited.
+                await self._accept_waiting()
                 for task in tasks:
                     task.cancel()
         finally:
             for server in servers:
                 server.close()
         await asyncio.gather(*map(self._drain, self._ports))
+
+    async def _accept_waiting(self) -> None:
+        """Let the servers accept the connections that a program made just before it exited."""
+        with selectors.DefaultSelector() as selector:
+            for upstream in self._upstreams:
+                for listener in upstream.sockets:
+                    selector.register(listener, selectors.EVENT_READ)
+
+            for _ in range(BACKLOG):  # uvloop accepts one connection in each iteration.
+                if not selector.select(timeout=0):
+                    break
+                await asyncio.sleep(0)
+        await asyncio.sleep(LOOK_S)  # The last connections join their ports.
 
     async def _maintain(self, port: LocalPort) -> None:
         await port.watch()

@@ -161,7 +161,7 @@ _REST = {
     **_cases(
         *(f"GET /api/v1/{path}" for path in ("past/{service}", "services", "overview", "graph")),
         *(f"GET /api/v1/{path}" for path in ("keys", "overrides", "audit", "snapshot")),
-        *("GET /api/v1/cluster", "GET /api/v1/traffic"),
+        *("GET /api/v1/applications", "GET /api/v1/cluster", "GET /api/v1/traffic"),
         of=_PLAIN,
     ),
 }
