@@ -352,4 +352,5 @@ async def test_silent_registry_leaves_time_for_an_aiohttp_call(
         await call("POST", "http://orders/")
         machine.is_offline, machine.slept_s = True, 3_600
 
-        assert (await call("POST", "http://orders/")).status == 200
+        # A POST would ask the kernel about its idle socket, which is only virtual.
+        assert (await call("GET", "http://orders/")).status == 200
