@@ -103,7 +103,7 @@ CONNECTION_STRINGS = {
     "TOKEN@10.0.0.1:8300/staging#FINGERPRINT": "The same with a "
     "[default namespace](../how-to/gitops.md#use-namespaces), so that `orders` means "
     "`staging/orders`.",
-    "jwt:/run/token@10.0.0.1:8300#FINGERPRINT": "A [login](../integrations/login.md) with the JWT "
+    "jwt:/run/token@10.0.0.1:8300#FINGERPRINT": "A [login](../how-to/login.md) with the JWT "
     "in the file.",
     "@/run/secrets/waypost": "A file that contains a connection string. The client reads it "
     "again when it reconnects, so you can replace the token.",

@@ -73,7 +73,7 @@ class NearMiss(NamedTuple):
             for claim, glob in self.unmet
         )
         # ``NAME`` is the placeholder "{name}". A glob that contains it needs an explanation.
-        hint = " See 'Match claims' in docs/integrations/login.md." if NAME in reasons else ""
+        hint = " See 'Match claims' in docs/how-to/login.md." if NAME in reasons else ""
         return f"The closest trust rule is {self.rule.name!r}, but {reasons}.{hint}"
 
 

@@ -5,5 +5,5 @@ site is *awaited* while the node still expects its first copy. The instances of 
 are *stale*, and carry ``AS_OF_KEY`` in their metadata.
 
 ``lookup`` chooses the sites that serve a name. ``all_sites`` presents the results as one catalog,
-and ``merged_watches`` keeps the watchers up to date. See also ``docs/integrations/sites.md``.
+and ``merged_watches`` keeps the watchers up to date. See also ``docs/how-to/sites.md``.
 """

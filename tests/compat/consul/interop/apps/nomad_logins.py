@@ -1,4 +1,4 @@
-"""Set up Nomad on two machines as docs/integrations/login.md says, and run jobs there.
+"""Set up Nomad on two machines as docs/how-to/login.md says, and run jobs there.
 
 python -m tests.compat.consul.interop.apps.nomad_logins agent|direct ROUNDS DIRECTORY
 """
@@ -80,7 +80,7 @@ _WAIT_S: Final = 120
 
 def guide_blocks() -> list[str]:
     """Return the code blocks about Nomad. Unpack the list, to notice new blocks."""
-    page = (ROOT / "docs/integrations/login.md").read_text()
+    page = (ROOT / "docs/how-to/login.md").read_text()
     text = page.partition("\n## Nomad\n")[2].partition("\n## ")[0]
     blocks = re.findall(r"```\w+\n(.*?) *```", text, re.DOTALL)
     return [re.sub(r"\\\n *", "", textwrap.dedent(each)).strip() for each in blocks]
