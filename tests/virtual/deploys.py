@@ -17,7 +17,7 @@ from tests.virtual.verdict import Finding, judge, was_disturbed
 from waypost._base.protocol.reports.traffic import REPORT_S
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rules import RoutingRule, rollout_text
-from waypost._server.features.traffic.rollouts.holds import SHORT_STEP_MS
+from waypost._server.features.rollouts.holds import SHORT_STEP_MS
 
 SERVICE: Final = "orders"
 FIRST_VERSION: Final = "good-0"

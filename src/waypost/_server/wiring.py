@@ -30,19 +30,19 @@ from waypost._server.features.diagnostics.monitor import Monitor
 from waypost._server.features.diagnostics.node_metrics import metrics_of
 from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
-from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.rollouts.controller import RolloutController
+from waypost._server.features.rollouts.notifications import Notifications
+from waypost._server.features.rollouts.operations import RolloutOperations
+from waypost._server.features.rollouts.routing import RoutingOperations
+from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.rollouts.notifications import Notifications
-from waypost._server.features.traffic.rollouts.operations import RolloutOperations
-from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.dialer import Dialer

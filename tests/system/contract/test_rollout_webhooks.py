@@ -11,7 +11,7 @@ from tests.system.contract.clusters import Cluster, ignoring_errors
 from tests.system.contract.engines import DURABLE, on
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rollouts import RolloutAction, RolloutRequest
-from waypost._server.features.traffic.rollouts import external_checks
+from waypost._server.features.rollouts import external_checks
 
 
 def least_involved(cluster: Cluster) -> LocalServer:

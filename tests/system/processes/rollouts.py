@@ -4,7 +4,7 @@
 
 The nodes, the providers and the consumers run on different machines. Each consumer has its own
 identity, starts at another node, and retries as usual. The versions and the load are those of
-``tests/unit/server/features/traffic/test_scenarios.py``. The scenarios check that real
+``tests/unit/server/features/rollouts/test_scenarios.py``. The scenarios check that real
 reports carry each signal, and leave the statistics to the simulation. All limits are the defaults.
 """
 

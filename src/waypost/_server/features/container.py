@@ -16,12 +16,12 @@ from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
+from waypost._server.features.rollouts.operations import RolloutOperations
+from waypost._server.features.rollouts.routing import RoutingOperations
 from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.rollouts.operations import RolloutOperations
-from waypost._server.features.traffic.routing import RoutingOperations
 from waypost._server.registry.operations.node_registry import NodeRegistry
 
 

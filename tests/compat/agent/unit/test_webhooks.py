@@ -9,9 +9,9 @@ from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.waiting import wait_until
 from tests.support.webhooks import SECRET, Receiver
-from tests.unit.server.features.traffic.test_webhooks import PATH, ended
-from tests.unit.server.features.traffic.test_webhooks import hook as hook  # noqa: PLC0414
-from tests.unit.server.features.traffic.test_webhooks import secured as secured  # noqa: PLC0414
+from tests.unit.server.features.rollouts.test_webhooks import PATH, ended
+from tests.unit.server.features.rollouts.test_webhooks import hook as hook  # noqa: PLC0414
+from tests.unit.server.features.rollouts.test_webhooks import secured as secured  # noqa: PLC0414
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

@@ -18,7 +18,7 @@ from waypost._client.link.connection import NodeConnection
 from waypost._client.provider import own_host
 from waypost._client.provider.own_host import default_id
 from waypost._client.registry import Registry, core_of
-from waypost._server.features.traffic.rollouts.fleet import Fleet, Restarts
+from waypost._server.features.rollouts.fleet import Fleet, Restarts
 from waypost.model import Instance, Record, validate_instance_id
 
 ORDERS = Instance("orders", "", "127.0.0.1", 80)

@@ -11,7 +11,7 @@ from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._base.protocol.routing.readiness import REASONS, ReadyRequest, ReadyState
 from waypost._base.protocol.routing.rollouts import RolloutRequest
-from waypost._server.features.traffic.rollouts.readiness import readiness_of
+from waypost._server.features.rollouts.readiness import readiness_of
 from waypost.errors import Unavailable
 from waypost.model import Instance
 

@@ -12,7 +12,7 @@ from tests.support.waiting import TIMEOUT_S
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._base.protocol.access.identities import Grants
 from waypost._client import rollouts
-from waypost._server.features.traffic import routing
+from waypost._server.features.rollouts import routing
 from waypost.errors import Invalid, Unavailable, UnknownRollout
 
 pytestmark = pytest.mark.grants("operate")

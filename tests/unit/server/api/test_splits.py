@@ -15,7 +15,7 @@ from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import SetRouting
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic import routing
+from waypost._server.features.rollouts import routing
 from waypost.errors import Invalid
 
 SPLIT = "/api/v1/splits/orders"

@@ -23,7 +23,7 @@ from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.ownership import ROUTING
-from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.fleet import Fleet
 from waypost.model import Health
 
 AUTOMATIC = Apply("git", {"orders": DeclaredService(automatic=True)})

@@ -29,7 +29,7 @@ from waypost._base.protocol.native.commands import (
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.features.checks.operations import validate_check_command
 from waypost._server.features.overrides import validate_host_drain, validate_override
-from waypost._server.features.traffic.routing import validate_split
+from waypost._server.features.rollouts.routing import validate_split
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.registrations import prepare_takeover
 from waypost.errors import Invalid

@@ -13,7 +13,7 @@ from waypost._server.api.native.requester import Requester, within_limits
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.diagnostics.search import search
-from waypost._server.features.traffic.rollouts.readiness import readiness_of
+from waypost._server.features.rollouts.readiness import readiness_of
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node

@@ -17,7 +17,7 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.errors import NotReady
 from waypost._server.api.rest.field_types import Pairs, Text
 from waypost._server.api.rest.handlers import json_response
-from waypost._server.features.traffic.rollouts.readiness import readiness_of
+from waypost._server.features.rollouts.readiness import readiness_of
 from waypost.model._limits import WEIGHT_MAX
 
 # Splits

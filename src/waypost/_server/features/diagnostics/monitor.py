@@ -19,9 +19,9 @@ from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.placements import HasLostPaths, PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
-from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_problems import ServiceProblems, ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
+from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
 from waypost._server.runtime.scheduler import scheduler

@@ -41,7 +41,6 @@ from waypost._server.features.diagnostics.node_reports import (
 )
 from waypost._server.features.diagnostics.placements import PlacementStates
 from waypost._server.features.diagnostics.programs import ProgramStates
-from waypost._server.features.diagnostics.rollouts import RolloutSurvey
 from waypost._server.features.diagnostics.service_list import ServiceList, ServiceRow
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
@@ -51,6 +50,7 @@ from waypost._server.features.diagnostics.visibility import (
     principal_may_inspect,
     with_visible_authors,
 )
+from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.slots import SLOT_S, SLOTS
 from waypost._server.features.traffic.views import service_traffic, traffic_list, traffic_metrics

@@ -20,9 +20,9 @@ import msgspec
 
 from waypost._base.protocol.routing.rules import Rollout, RoutingRule, rollout_text
 from waypost._server.catalog.tables.ownership import ROUTING
-from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.rollouts.explanations import status_of
-from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.controller import RolloutController
+from waypost._server.features.rollouts.explanations import status_of
+from waypost._server.features.rollouts.fleet import Fleet
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node

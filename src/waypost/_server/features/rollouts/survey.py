@@ -12,9 +12,9 @@ from waypost._base.protocol.problems import NodeProblem
 from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionShare
 from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
 from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
-from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.rollouts.explanations import versions_of
-from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.controller import RolloutController
+from waypost._server.features.rollouts.explanations import versions_of
+from waypost._server.features.rollouts.fleet import Fleet
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices

@@ -23,7 +23,7 @@ from waypost._client.registry import core_of
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features import webhooks
-from waypost._server.features.traffic.rollouts import controller, external_checks, notifications
+from waypost._server.features.rollouts import controller, external_checks, notifications
 from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.errors import Invalid
 

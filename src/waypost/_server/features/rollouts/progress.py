@@ -12,10 +12,10 @@ from typing import Final
 
 from waypost._base.protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
 from waypost._base.protocol.routing.rules import Rollout, RoutingRule
-from waypost._server.features.traffic.rollouts import holds
-from waypost._server.features.traffic.rollouts.fleet import Fleet, RestartComparison
-from waypost._server.features.traffic.rollouts.samples import PageLoads, Sampler
-from waypost._server.features.traffic.rollouts.witnesses import PROVIDERS, Witnesses
+from waypost._server.features.rollouts import holds
+from waypost._server.features.rollouts.fleet import Fleet, RestartComparison
+from waypost._server.features.rollouts.samples import PageLoads, Sampler
+from waypost._server.features.rollouts.witnesses import PROVIDERS, Witnesses
 from waypost._server.features.traffic.sums import Sums, merge
 from waypost._server.tenants import tenant_of
 from waypost.model import Record

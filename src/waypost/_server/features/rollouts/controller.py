@@ -21,12 +21,12 @@ from waypost._server.catalog.access.permissions import may
 from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.ownership import ROUTING
+from waypost._server.features.rollouts.decisions import current_status, decide
+from waypost._server.features.rollouts.explanations import status_of
+from waypost._server.features.rollouts.external_checks import ExternalChecks
+from waypost._server.features.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.progress import Progress, has_calls
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.rollouts.decisions import current_status, decide
-from waypost._server.features.traffic.rollouts.explanations import status_of
-from waypost._server.features.traffic.rollouts.external_checks import ExternalChecks
-from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.progress import Progress, has_calls
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, batches

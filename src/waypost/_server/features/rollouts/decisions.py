@@ -23,10 +23,10 @@ from waypost._base.protocol.durations import format_duration
 from waypost._base.protocol.routing.rollouts import HOW_TO_REPORT, RolloutStatus
 from waypost._base.protocol.routing.rules import RolloutLabel, RolloutState, RoutingRule
 from waypost._server.catalog.routing.rollouts import in_state
-from waypost._server.features.traffic.rollouts import explanations, holds
-from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.progress import Progress
-from waypost._server.features.traffic.rollouts.witnesses import (
+from waypost._server.features.rollouts import explanations, holds
+from waypost._server.features.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.progress import Progress
+from waypost._server.features.rollouts.witnesses import (
     PROVIDERS,
     failing_total,
     failing_witness,

@@ -22,8 +22,8 @@ from waypost._base.protocol.routing.rollouts import RolloutRequest, RolloutStatu
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.features.traffic.rollouts.controller import DECIDE_NS, LISTEN_NS
-from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.controller import DECIDE_NS, LISTEN_NS
+from waypost._server.features.rollouts.fleet import Fleet
 from waypost.errors import Invalid, Rejected
 from waypost.testing._controller import FakeClock
 

@@ -25,8 +25,8 @@ from waypost._base.protocol.routing.rollouts import (
 from waypost._base.protocol.routing.rules import RoutingRule, validate_names, validate_rule
 from waypost._server.catalog.routing import rollouts as transitions
 from waypost._server.catalog.routing.rollouts import Running
-from waypost._server.features.traffic.rollouts.controller import RolloutController
-from waypost._server.features.traffic.routing import RoutingOperations, take_listed
+from waypost._server.features.rollouts.controller import RolloutController
+from waypost._server.features.rollouts.routing import RoutingOperations, take_listed
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.auth import principals
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, require

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
-from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Replica, Run, Version
+from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Replica, Run, Version
 from waypost._base.protocol.reports.attempt_keys import PAGE_PART, bucket_for
 from waypost._base.protocol.reports.statuses import REDIRECT
 from waypost._base.protocol.reports.tally import PagePart, Tally

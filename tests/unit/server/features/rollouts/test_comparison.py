@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
-from tests.unit.server.features.traffic.test_progress import FAILING, HOOKED, SHORT, SILENT, SLOW
+from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Run, Version
+from tests.unit.server.features.rollouts.test_progress import FAILING, HOOKED, SHORT, SILENT, SLOW
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource, bucket_of
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 

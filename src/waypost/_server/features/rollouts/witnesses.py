@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 
 from waypost._base.protocol.reports.traffic import REPORT_S
 from waypost._base.protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
-from waypost._server.features.traffic.rollouts.comparison import Comparison
-from waypost._server.features.traffic.rollouts.evidence import (
+from waypost._server.features.rollouts.comparison import Comparison
+from waypost._server.features.rollouts.evidence import (
     DOUBT,
     PROOF,
     SIGNALS,
@@ -36,7 +36,7 @@ from waypost._server.features.traffic.rollouts.evidence import (
     cold_strength_of,
     strength_of,
 )
-from waypost._server.features.traffic.rollouts.samples import COLD_CALLS, Sample
+from waypost._server.features.rollouts.samples import COLD_CALLS, Sample
 from waypost._server.tenants import tenant_of
 from waypost.model._limits import RULE_ITEMS_MAX
 

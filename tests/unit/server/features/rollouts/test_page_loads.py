@@ -2,11 +2,11 @@
 
 import pytest
 
-from tests.unit.server.features.traffic.visitors import Browsing, Fault
+from tests.unit.server.features.rollouts.visitors import Browsing, Fault
 from waypost._base.protocol.reports.attempt_keys import FAILED, PAGE_PART, UNTIMED
 from waypost._base.protocol.reports.tally import PagePart, Tally
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
-from waypost._server.features.traffic.rollouts.samples import PageLoads
+from waypost._server.features.rollouts.samples import PageLoads
 
 ROW = "orders", "a", "2"
 

@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from tests.unit.server.features.traffic.simulation import Consumer, Run, Version
+from tests.unit.server.features.rollouts.simulation import Consumer, Run, Version
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 
 pytestmark = pytest.mark.slow

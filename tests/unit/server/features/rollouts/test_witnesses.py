@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
-from tests.unit.server.features.traffic.test_comparison import FAST, fixed, quick
-from tests.unit.server.features.traffic.test_progress import (
+from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Run, Version
+from tests.unit.server.features.rollouts.test_comparison import FAST, fixed, quick
+from tests.unit.server.features.rollouts.test_progress import (
     FAILING,
     GOOD,
     HOOKED,
@@ -16,7 +16,7 @@ from tests.unit.server.features.traffic.test_progress import (
 )
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.features.traffic.rollouts.witnesses import IDENTITIES_MAX, PROVIDERS
+from waypost._server.features.rollouts.witnesses import IDENTITIES_MAX, PROVIDERS
 
 ACCUSER = fixed(Counts(10**6, 10**6), quick(10**8), "liar")
 PRAISER = fixed(quick(10**6), Counts(10**6, 10**5, {FAST + 9: 9 * 10**5}), "liar")

@@ -14,8 +14,8 @@ import msgspec
 
 from waypost._base.protocol.routing.rules import Rollout
 from waypost._server.catalog.tables.ownership import ROUTING
-from waypost._server.features.traffic.rollouts.decisions import current_status
-from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.rollouts.decisions import current_status
+from waypost._server.features.rollouts.progress import Progress
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peers import Channel

@@ -12,9 +12,9 @@ from waypost._base.protocol.native.diagnostics import ServiceDetails
 from waypost._base.protocol.native.wire import Inspect
 from waypost._base.protocol.routing.rules import Rollout, RoutingRule
 from waypost._client.registry import core_of
-from waypost._server.features.diagnostics.rollouts import _problems_of
-from waypost._server.features.traffic.rollouts.explanations import versions_of
-from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.explanations import versions_of
+from waypost._server.features.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.survey import _problems_of
 
 WAITING = RoutingRule(rollout=Rollout("2"))
 SPLIT = RoutingRule({"1": 100})

@@ -4,10 +4,10 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.server.features.traffic.simulation import NEW, OLD, Consumer, Run, Version
+from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Run, Version
 from waypost._base.protocol.reports.traffic import TrafficSource
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
-from waypost._server.features.traffic.rollouts.witnesses import Witnesses
+from waypost._server.features.rollouts.witnesses import Witnesses
 from waypost.model import Instance, Record
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
 from waypost._base.protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.fleet import Fleet
 from waypost.model import InstanceId
 
 # A new instance is cold for this many calls. Lazy setup and small caches need fewer.

@@ -37,7 +37,7 @@ from waypost._base.protocol.reports.traffic import (
     upper_bound_s,
 )
 from waypost._base.protocol.routing.rollout_plan import DEFAULT_MAX_SLOWDOWN, RolloutPlan
-from waypost._server.features.traffic.rollouts.evidence import (
+from waypost._server.features.rollouts.evidence import (
     ERROR_FACTOR,
     SIGNALS,
     ColdCalls,
@@ -45,7 +45,7 @@ from waypost._server.features.traffic.rollouts.evidence import (
     Failures,
     Signal,
 )
-from waypost._server.features.traffic.rollouts.samples import Path, Sample
+from waypost._server.features.rollouts.samples import Path, Sample
 
 # The factor that turns the measured share of repaired calls into an upper estimate.
 _REPAIR_MARGIN: Final = 1.25

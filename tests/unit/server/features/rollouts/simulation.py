@@ -28,10 +28,10 @@ from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rollouts import RolloutStatus
 from waypost._base.protocol.routing.rules import Rollout, RolloutState, RoutingRule
 from waypost._server.catalog.routing.rollouts import begun, in_state, started
-from waypost._server.features.traffic.rollouts.decisions import current_status, decide
-from waypost._server.features.traffic.rollouts.explanations import status_of
-from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.progress import Progress
+from waypost._server.features.rollouts.decisions import current_status, decide
+from waypost._server.features.rollouts.explanations import status_of
+from waypost._server.features.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.progress import Progress
 from waypost._server.tenants import tenant_of
 from waypost.model import Health, Instance, Record
 

@@ -12,10 +12,10 @@ from waypost._base.protocol.reports.traffic import OVERDUE_S, upper_bound_s
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionFigures, VersionShare
 from waypost._base.protocol.routing.rules import RoutingRule
-from waypost._server.features.traffic.rollouts.comparison import NO_ROUTE_STATUSES
-from waypost._server.features.traffic.rollouts.evidence import Failures, Signal
-from waypost._server.features.traffic.rollouts.fleet import Fleet
-from waypost._server.features.traffic.rollouts.witnesses import Witnesses
+from waypost._server.features.rollouts.comparison import NO_ROUTE_STATUSES
+from waypost._server.features.rollouts.evidence import Failures, Signal
+from waypost._server.features.rollouts.fleet import Fleet
+from waypost._server.features.rollouts.witnesses import Witnesses
 from waypost._server.features.traffic.sums import Sums
 from waypost.model._limits import RULE_ITEMS_MAX
 from waypost.model._names import command_argument
