@@ -16,7 +16,8 @@ from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
-from waypost._server.features.applications import ApplicationOperations
+from waypost._server.features.applications.operations import ApplicationOperations
+from waypost._server.features.applications.standings import Standings
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
@@ -39,7 +40,6 @@ from waypost._server.features.rollouts.notifications import Notifications
 from waypost._server.features.rollouts.operations import RolloutOperations
 from waypost._server.features.rollouts.routing import RoutingOperations
 from waypost._server.features.rollouts.survey import RolloutSurvey
-from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic

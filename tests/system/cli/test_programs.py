@@ -16,7 +16,7 @@ from tests.support.secured import bearer
 from tests.support.waiting import poll_until
 from tests.system.cli.test_apply import Site
 from waypost._base.protocol.access.connection_string import parse_connection_string
-from waypost._server.features.diagnostics import programs
+from waypost._server.features.applications import programs
 
 pytestmark = pytest.mark.skipif(sys.platform == "win32", reason="The programs need a shell.")
 

@@ -8,7 +8,8 @@ from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
-from waypost._server.features.applications import ApplicationOperations
+from waypost._server.features.applications.operations import ApplicationOperations
+from waypost._server.features.applications.standings import Standings
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
@@ -18,7 +19,6 @@ from waypost._server.features.lock_sessions import LockSessionOperations
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.rollouts.operations import RolloutOperations
 from waypost._server.features.rollouts.routing import RoutingOperations
-from waypost._server.features.standings import Standings
 from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic

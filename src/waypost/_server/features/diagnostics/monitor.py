@@ -16,9 +16,9 @@ from waypost._base.os.open_files import files_max
 from waypost._base.protocol.problems import NodeProblem
 from waypost._client.balance._averages import median
 from waypost._server.features.agents.survey import AgentSurvey
+from waypost._server.features.applications.placements import HasLostPaths, PlacementStates
+from waypost._server.features.applications.programs import ProgramStates
 from waypost._server.features.diagnostics.missing import MissingServices
-from waypost._server.features.diagnostics.placements import HasLostPaths, PlacementStates
-from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.service_problems import ServiceProblems, ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.rollouts.survey import RolloutSurvey

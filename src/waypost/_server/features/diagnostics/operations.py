@@ -27,6 +27,8 @@ from waypost._base.protocol.routing.rules import Split, split_of
 from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.access.grants import may_request, viewed_namespace
 from waypost._server.features.agents.survey import AgentHealth, agents_of
+from waypost._server.features.applications.placements import PlacementStates
+from waypost._server.features.applications.programs import ProgramStates
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.cluster_problems import Reader
 from waypost._server.features.diagnostics.dependencies import Dependencies
@@ -39,8 +41,6 @@ from waypost._server.features.diagnostics.node_reports import (
     NodeReports,
     members_of,
 )
-from waypost._server.features.diagnostics.placements import PlacementStates
-from waypost._server.features.diagnostics.programs import ProgramStates
 from waypost._server.features.diagnostics.service_list import ServiceList, ServiceRow
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates

@@ -43,8 +43,8 @@ from waypost._server.catalog.configuration.applications import Replica, is_deplo
 from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
+from waypost._server.features.applications.programs import GRACE_NS, STEADY_MS, ProgramStates
 from waypost._server.features.diagnostics.crashes import Losses, worker_loops
-from waypost._server.features.diagnostics.programs import GRACE_NS, STEADY_MS, ProgramStates
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node

@@ -1,0 +1,1 @@
+"""Keep the records of deployed applications, and compare them with what runs."""
