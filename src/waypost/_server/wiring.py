@@ -11,7 +11,6 @@ from waypost._server.config import ServerConfig
 from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.identities import IdentityOperations
-from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
@@ -34,6 +33,7 @@ from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
+from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.rollouts.controller import RolloutController
 from waypost._server.features.rollouts.notifications import Notifications

@@ -5,7 +5,6 @@ import msgspec
 from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.identities import IdentityOperations
-from waypost._server.features.access.protection import ServiceProtection
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.applications.operations import ApplicationOperations
@@ -16,6 +15,7 @@ from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys import KeyOperations
 from waypost._server.features.lock_sessions import LockSessionOperations
+from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.rollouts.operations import RolloutOperations
 from waypost._server.features.rollouts.routing import RoutingOperations

@@ -10,8 +10,8 @@ from waypost._base.protocol.field_limits import validate_fields
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.wire import TASKS_MAX
 from waypost._server.api.native.framed_connection import FramedConnection
-from waypost._server.features.access.service_certificates import name_and_stamp
 from waypost._server.features.container import Features
+from waypost._server.features.mtls.service_certificates import name_and_stamp
 from waypost._server.registry.auth.connections import NATIVE, ClientInfo
 from waypost._server.registry.auth.limits import WATCHED
 from waypost._server.registry.auth.principals import (

@@ -21,7 +21,7 @@ from waypost._base.protocol.routing.rollouts import decode_rollout
 from waypost._server.api.native.requester import Requester, Work, within_limits
 from waypost._server.api.native.session import ConnectionSession
 from waypost._server.api.native.watches import NativeWatches
-from waypost._server.features.access.service_certificates import name_and_stamp, sign
+from waypost._server.features.mtls.service_certificates import name_and_stamp, sign
 from waypost.errors import Invalid
 from waypost.model import validate_instance_id, validate_service
 from waypost.model._limits import DRAIN_MS_MAX

@@ -41,9 +41,9 @@ from waypost._server.catalog.configuration.declarations import (
 )
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.access.identities import IdentityOperations
-from waypost._server.features.access.protection import ServiceProtection
-from waypost._server.features.access.service_certificates import require_secured
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.features.mtls.protection import ServiceProtection
+from waypost._server.features.mtls.service_certificates import require_secured
 from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, visible_identities
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities

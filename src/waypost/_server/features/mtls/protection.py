@@ -38,13 +38,13 @@ from waypost._server.catalog.access.grants import may_inspect
 from waypost._server.catalog.routing.rules import ENFORCED_MAX
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.identities import calls_of
-from waypost._server.features.access.inbound_reports import (
+from waypost._server.features.mtls.inbound_reports import (
     RELAY_NS,
     InboundReports,
     ProtectionProblems,
     Reported,
 )
-from waypost._server.features.access.service_certificates import require_secured
+from waypost._server.features.mtls.service_certificates import require_secured
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     effective_identity,

@@ -35,8 +35,8 @@ from waypost._base.protocol.native.commands import Apply, Deregister, Register
 from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._client.admin import request_configuration, request_protection
-from waypost._server.features.access import inbound_reports
-from waypost._server.features.access.inbound_reports import GRACE_NS
+from waypost._server.features.mtls import inbound_reports
+from waypost._server.features.mtls.inbound_reports import GRACE_NS
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import MTLS_KEY, Instance
 
