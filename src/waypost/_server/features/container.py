@@ -2,13 +2,13 @@
 
 import msgspec
 
-from waypost._server.features.access.configuration import ConfigurationOperations
 from waypost._server.features.access.console_logins import Logins
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.applications.operations import ApplicationOperations
 from waypost._server.features.applications.standings import Standings
+from waypost._server.features.apply.operations import ConfigurationOperations
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
