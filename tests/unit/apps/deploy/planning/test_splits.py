@@ -4,8 +4,8 @@ import pytest
 
 from tests.unit.apps.deploy.fleet import Fleet
 from tests.unit.apps.deploy.outcomes import record_of
+from tests.unit.apps.deploy.planning.test_calls import Caller
 from tests.unit.apps.deploy.tables import job, service
-from tests.unit.apps.deploy.test_calls import Caller
 from waypost.errors import Rejected
 
 API = service("api")
