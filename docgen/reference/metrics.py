@@ -26,7 +26,7 @@ def page() -> Iterator[str]:
         "all problems. They are "
         "the same on every node, except for the notifications. Each node counts the "
         "traffic of its own clients, so add up the counters of all nodes and "
-        "[sources](../explanation/traffic.md)."
+        "[sources](traffic.md#the-sources)."
     )
     others = {
         f"{each.title} API": load(name, each.metrics)

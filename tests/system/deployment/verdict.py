@@ -4,7 +4,7 @@ The control has a fixed list of the stable version's addresses. Its luck in pick
 decide the verdict, so it calls all of them each time. The results give the *risk* of every other
 call: the probability that the same call would have failed with the fixed list.
 
-The section "Exceptions" of docs/explanation/outages.md must list all that is allowed here.
+The section "Exceptions" of docs/reference/outages.md must list all that is allowed here.
 """
 
 import math

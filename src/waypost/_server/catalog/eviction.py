@@ -14,7 +14,7 @@ Otherwise, it turns critical until its checks are heard again.
 Two cases bypass the table. A provider whose port refuses a connection is dead, and is evicted at
 once. Locks are released without waiting for an eviction.
 
-docs/explanation/outages.md has the same rows, and a test compares them.
+docs/reference/outages.md has the same rows, and a test compares them.
 """
 
 from collections import Counter

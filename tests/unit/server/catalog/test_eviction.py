@@ -94,6 +94,6 @@ def test_last_instance_is_kept() -> None:
 
 def test_docs_have_the_same_table() -> None:
     rows = "".join(f"| {r.condition} | {'Evict' if r.evicts else 'Keep'} |\n" for r in TABLE)
-    page = Path(__file__).parents[4] / "docs/explanation/outages.md"
+    page = Path(__file__).parents[4] / "docs/reference/outages.md"
 
     assert f"|---|---|\n{rows}\n" in page.read_text()
