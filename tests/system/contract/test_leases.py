@@ -221,7 +221,7 @@ async def test_silent_service_is_kept_across_nodes(cluster: Cluster, service: st
         await registry.register(instance, ttl_ms=1_500)
 
     def has_silent(count: int) -> bool:
-        return {len(each.node.catalog.services.silent) for each in cluster.up.values()} == {count}
+        return {len(each.node.catalog.services.suspects) for each in cluster.up.values()} == {count}
 
     await asyncio.gather(*map(register, range(3)))
     await wait_until(lambda: has_silent(3))
@@ -247,7 +247,7 @@ async def test_instances_of_silent_agents_survive_the_loss_and_restart_of_a_node
         )
 
     def are_silent() -> bool:
-        return {len(each.node.catalog.services.silent) for each in faulty.up.values()} == {2}
+        return {len(each.node.catalog.services.suspects) for each in faulty.up.values()} == {2}
 
     async with faulty.client() as consumer, client_watch(consumer, service) as recorder:
         lost = faulty.leader_or_any()

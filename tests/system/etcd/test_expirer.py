@@ -41,8 +41,8 @@ async def test_sessions_of_a_lost_node_are_silent_after_a_full_lease(
         await wait_until(lambda: "o-1" in b.local() and "a" in b.members)
         await crash(a)
         await wait_until(lambda: "a" not in b.members)
-        assert not b.node.catalog.services.silent, "the lease ended early"
-        await wait_until(lambda: b.node.catalog.services.silent)
+        assert not b.node.catalog.services.suspects, "the lease ended early"
+        await wait_until(lambda: b.node.catalog.services.suspects)
 
         assert not b.fatal_errors
 

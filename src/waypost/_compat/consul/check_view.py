@@ -124,8 +124,8 @@ class ChecksView:
     def _has_unreported_silence(self, record: Record, *, node_may_look_healthy: bool) -> bool:
         """Return True if an instance has fallen silent, and no stored check will show that."""
         # After a long silence, an instance stops being suspect and becomes critical.
-        may_be_silent = record.suspect or record.health == "critical"
-        if not may_be_silent:
+        may_be_suspect = record.suspect or record.health == "critical"
+        if not may_be_suspect:
             return False
 
         if any(state.is_silent for state in self.states_of(record)):

@@ -39,7 +39,7 @@ from waypost._compat.nacos.instances import (
     timeouts_ms,
 )
 from waypost._compat.nacos.names import NacosName, name_of
-from waypost._server.catalog.instances.sessions import has_silent_session
+from waypost._server.catalog.instances.sessions import has_suspect_session
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
@@ -158,7 +158,7 @@ class Registrations:
             # Clients deregister a batch by sending an empty one. The hosts may still belong to
             # this client's earlier connection, whose session has gone silent.
             service = self._finder.service_of(name) or name.plain
-            previous += await self._silent_instances_at(service, sender)
+            previous += await self._suspect_instances_at(service, sender)
 
         # The removals come first, because the new hosts may need their room in the quota.
         commands: list[Command] = [
@@ -224,12 +224,12 @@ class Registrations:
             return []
         return [record.instance for record in catalog.held(session)]
 
-    async def _silent_instances_at(self, service: ServiceName, address: str) -> list[Instance]:
+    async def _suspect_instances_at(self, service: ServiceName, address: str) -> list[Instance]:
         """Return a service's instances at an address whose sessions have gone silent."""
         return [
             record.instance
             async for record in cooperatively(self._node.catalog.records(service))
-            if has_silent_session(record) and record.instance.host == address
+            if has_suspect_session(record) and record.instance.host == address
         ]
 
     async def _update_connected(self, name: NacosName, before: Record, host: Host) -> None:

@@ -423,7 +423,7 @@ class Node:
         in_catalog = self.catalog.sessions.find(session)
         if tracked is None or in_catalog is None or in_catalog.attachment != tracked.attachment:
             return None
-        return None if tracked.silent else tracked
+        return None if tracked.suspect else tracked
 
     # Periodic work
 

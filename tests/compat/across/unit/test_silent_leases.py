@@ -59,7 +59,7 @@ async def test_every_api_returns_the_instances_that_are_kept(server: LocalServer
 
     await asyncio.sleep(10)
 
-    assert len(node.catalog.services.silent) == 3
+    assert len(node.catalog.services.suspects) == 3
     assert len((await server.request("/api/v1/services/orders")).json()["instances"]) == 3
     assert len((await server.request("/v1/health/service/orders?passing")).json()) == 3
     assert len((await server.request("/prometheus/sd?service=orders")).json()) == 3
@@ -71,4 +71,4 @@ async def test_every_api_returns_the_instances_that_are_kept(server: LocalServer
     assert sum(len(each.endpoints) for each in localities) == 3
 
     await server.request("/eureka/apps/ORDERS/eureka", method="PUT")
-    assert len(node.catalog.services.silent) == 2
+    assert len(node.catalog.services.suspects) == 2

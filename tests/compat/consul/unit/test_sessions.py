@@ -8,7 +8,7 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.waiting import wait_until
 from waypost._server.catalog.keys.lock_sessions import session_of
-from waypost._server.registry.sessions.leases import fall_silent
+from waypost._server.registry.sessions.leases import mark_suspect
 
 
 async def create(server: LocalServer, **fields: object) -> str:
@@ -208,14 +208,14 @@ async def test_renewal_saves_an_expiring_session(
     one = await create(server, TTL="10s")
     lease = server.node.sessions.find(session_of(f"/{one}"))
     assert lease is not None
-    fall_silent(lease)  # Its Expire command is proposed but not applied yet.
+    mark_suspect(lease)  # Its Expire command is proposed but not applied yet.
 
     await server.request(f"/v1/session/renew/{one}", method="PUT")
 
     renewed = server.node.sessions.find(session_of(f"/{one}"))
     assert renewed is not None
     assert renewed.attachment > lease.attachment
-    assert renewed.silent is None
+    assert renewed.suspect is None
     assert await info(server, one)
 
 

@@ -127,7 +127,7 @@ async def test_instance_outlives_an_expired_token(
     again.token = peer.token
     refusal = await again.request("ServiceQueryRequest", 403, serviceName="shop")
     assert refusal["waypostError"] == "token-expired"
-    await wait_until(lambda: node.catalog.services.silent, "the instance is kept")
+    await wait_until(lambda: node.catalog.services.suspects, "the instance is kept")
 
 
 @pytest.mark.parametrize("is_secured", [True])

@@ -146,7 +146,7 @@ async def test_client_keeps_its_caches_and_resumes_without_a_gap(
         (before,) = (await registry.resolve("orders")).records
 
         await expire_tokens(node)
-        await wait_until(lambda: catalog.services.silent, "the instance is kept")
+        await wait_until(lambda: catalog.services.suspects, "the instance is kept")
         assert (await registry.resolve("orders")).source == "cache"
         caplog.clear()
         async with connect() as restarted:

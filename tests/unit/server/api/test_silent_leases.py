@@ -20,7 +20,7 @@ async def test_new_address_is_tested_with_the_rights_of_its_sender(server: Local
 
 async def test_renewal_that_follows_an_eviction_fails(server: LocalServer) -> None:
     await server.registry.register(Instance("web", "i", "web.invalid", 80), ttl_ms=1_000)
-    await wait_until(lambda: server.node.catalog.services.silent, "the instance is silent")
+    await wait_until(lambda: server.node.catalog.services.suspects, "the instance is silent")
     (record,) = server.node.catalog.records("web")
 
     eviction = server.registry.submit([Sweep((("web", "i", record.revision, ""),))])

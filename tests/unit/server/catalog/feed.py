@@ -115,7 +115,7 @@ def check_invariants(catalog: Catalog) -> None:
             if record.suspect:
                 silent.add((name, instance_id))
     assert catalog.services.instance_count == instances
-    assert set(catalog.services.silent) == silent
+    assert set(catalog.services.suspects) == silent
     assert len(catalog.sessions) == sum(1 for _ in catalog.sessions)
     by_node: dict[str, set[str]] = {}
     for session in catalog.sessions:

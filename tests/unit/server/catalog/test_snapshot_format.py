@@ -48,7 +48,7 @@ def state(catalog: Catalog) -> object:
         catalog.now_ms,
         catalog.serial,
         catalog.services.instance_count,
-        set(catalog.services.silent),
+        set(catalog.services.suspects),
         [
             (name, each.revision, list(each.items()))
             for name, each in catalog.services.by_name.items()
@@ -96,7 +96,7 @@ def test_snapshot_round_trips(count: int) -> None:
 def test_workload_fills_the_snapshots_tables() -> None:
     catalog = busy_catalog(300)
 
-    assert catalog.services.silent
+    assert catalog.services.suspects
     assert len(catalog.sessions) > 0
     assert len(catalog.origins) > 3
     assert len(catalog.origins._bulk.writes) > 3

@@ -724,7 +724,8 @@ def test_snapshot_does_not_depend_on_the_hash_seed() -> None:
         "trace = hashlib.sha256()\n"
         "for index, batch in enumerate(batches(seed=11, count=400), 1):\n"
         "    trace.update(msgspec.msgpack.encode(apply_entry(catalog, index, batch)))\n"
-        "print(len(catalog.services.silent), catalog.services.instance_count, trace.hexdigest())\n"
+        "services = catalog.services\n"
+        "print(len(services.suspects), services.instance_count, trace.hexdigest())\n"
         "print(hashlib.sha256(b''.join(dump(catalog))).hexdigest())\n"
     )
 

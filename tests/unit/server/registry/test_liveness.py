@@ -167,8 +167,8 @@ class Cluster:
         return len(self.catalog.rows(service))
 
     @property
-    def silent(self) -> int:
-        return len(self.catalog.services.silent)
+    def suspects(self) -> int:
+        return len(self.catalog.services.suspects)
 
 
 def silence(providers: list[Provider]) -> list[Provider]:
@@ -211,7 +211,7 @@ def test_lock_session_expires_on_time_during_a_silence() -> None:
 
     cluster.run(11)
 
-    assert cluster.silent == 3
+    assert cluster.suspects == 3
     assert cluster.catalog.lock_sessions.find("lock") is None
 
 
@@ -241,7 +241,7 @@ def test_hold_time_begins_again_when_the_leader_restarts() -> None:
         cluster.restart(name)
 
     cluster.run(HOLD_S - 1)
-    assert cluster.silent == 3
+    assert cluster.suspects == 3
 
     cluster.run(2)
     assert cluster.registered("orders") == 0
@@ -254,7 +254,7 @@ def test_providers_of_a_lost_node_must_attach_again() -> None:
 
     cluster.run(30)
 
-    assert cluster.silent == 3
+    assert cluster.suspects == 3
     assert all(each.is_closed for each in providers)
 
 
@@ -411,7 +411,7 @@ def test_last_instance_is_evicted_once_it_has_a_replacement() -> None:
     cluster.provide("orders", 1, version="old")
     cluster.run(3)
 
-    assert (cluster.registered("orders"), cluster.silent) == (2, 0)
+    assert (cluster.registered("orders"), cluster.suspects) == (2, 0)
 
 
 def test_accepted_versions_replace_each_other() -> None:
@@ -432,7 +432,7 @@ def test_silent_share_counts_per_version(rule: RoutingRule) -> None:
 
     cluster.run(30)
 
-    assert cluster.silent == 3
+    assert cluster.suspects == 3
 
 
 @pytest.mark.parametrize(("port", "registered"), [("open", 2), ("unknown", 2), ("closed", 1)])

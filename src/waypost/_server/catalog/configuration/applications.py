@@ -64,7 +64,7 @@ class Replica(NamedTuple):
     # The health of a service's instance. The running process of a worker or a job is passing.
     health: Health
 
-    is_silent: bool
+    is_suspect: bool
     since_ms: int  # The cluster time at which the process got its present health.
     host: str = ""  # The address of a service's instance.
 
@@ -243,4 +243,4 @@ def replicas_of(catalog: Catalog, program: RecordedProgram) -> Iterator[Replica]
     for run in running:
         if is_deployed_version(run.version):
             machine = program.current_name(short_name(run.host))
-            yield Replica(machine, run.version, "passing", is_silent=False, since_ms=run.since_ms)
+            yield Replica(machine, run.version, "passing", is_suspect=False, since_ms=run.since_ms)

@@ -79,7 +79,7 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     lease_ms = session.ttl_ms // 2 if has_two_deadlines else session.ttl_ms
     silence = Silence("session", catalog.now_ms - command.silent_ms, lease_ms)
 
-    records = [record for record in catalog.held(session) if not has_silent_session(record)]
+    records = [record for record in catalog.held(session) if not has_suspect_session(record)]
     for record in records:
         set_silence(catalog, record, silence)
     catalog.applied.silenced.append(command)
@@ -101,7 +101,7 @@ def sweep(catalog: Catalog, command: Sweep) -> Outcome:
         record = catalog.find(name, instance_id)
         if record is None or record.revision != revision:
             continue  # The instance has changed since the leader decided to evict it.
-        if has_silent_session(record):
+        if has_suspect_session(record):
             remove(catalog, catalog.services.by_name[name], record, why, "lost")
         elif checked := catalog.checks.instances.get((name, instance_id)):
             set_checked(catalog, record, replace(checked, is_evicted=True))
@@ -109,7 +109,7 @@ def sweep(catalog: Catalog, command: Sweep) -> Outcome:
     return count
 
 
-def has_silent_session(record: Record) -> bool:
+def has_suspect_session(record: Record) -> bool:
     """Return True if an instance is suspect until its provider renews or registers it."""
     return bool(record.session and record.silence and not record.silence.is_of_checks)
 
@@ -129,7 +129,7 @@ def report_of_silence(
     records = catalog.held(session)
     if not records:
         return Expire(session_id, attachment)
-    return None if all(map(has_silent_session, records)) else report
+    return None if all(map(has_suspect_session, records)) else report
 
 
 def _attached(catalog: Catalog, command: Suspect | Expire) -> Session | None:

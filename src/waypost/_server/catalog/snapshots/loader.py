@@ -32,8 +32,8 @@ class SnapshotLoader:
         self._access: frames.Access | None = None
         self._table_rows = 0
 
-        # The suspect instances, which become `ServiceTable.silent`.
-        self._silent: dict[InstanceKey, None] = {}
+        # The suspect instances, which become `ServiceTable.suspects`.
+        self._suspects: dict[InstanceKey, None] = {}
 
     def take(self, frame: Frame) -> None:
         catalog = self._catalog
@@ -102,7 +102,7 @@ class SnapshotLoader:
                 f"it has {self._table_rows} table rows, but its header declares {head.table_rows}"
             )
 
-        services.silent = self._silent
+        services.suspects = self._suspects
         self._check_keyspace(is_declared=head.has_keyspace)
         self._finish_access()
         if not self._has_history:
@@ -176,7 +176,7 @@ class SnapshotLoader:
                 session.held.extend((name, instance_id))
 
             if record.suspect:
-                self._silent[name, instance_id] = None
+                self._suspects[name, instance_id] = None
             service.rows[instance_id] = pack(record)
             if record.instance.node:
                 self._catalog.nodes.moved((name, instance_id), before="", node=record.instance.node)

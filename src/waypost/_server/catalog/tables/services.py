@@ -64,13 +64,21 @@ class ServiceEntry(Mapping[InstanceId, Record]):
 class ServiceTable:
     """All services that have at least one instance."""
 
-    __slots__ = ("author", "by_name", "captures", "changed", "changes", "instance_count", "silent")
+    __slots__ = (
+        "author",
+        "by_name",
+        "captures",
+        "changed",
+        "changes",
+        "instance_count",
+        "suspects",
+    )
 
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = {} if by_name is None else by_name
 
         # The instances that have gone silent, which `Record.suspect` marks. Used as a set.
-        self.silent: dict[InstanceKey, None] = {}
+        self.suspects: dict[InstanceKey, None] = {}
 
         self.instance_count = sum(map(len, self.by_name.values()))
 
@@ -114,9 +122,9 @@ class ServiceTable:
             self.instance_count += 1
 
         if record.suspect:
-            self.silent[service.name, instance_id] = None
-        elif self.silent:
-            self.silent.pop((service.name, instance_id), None)
+            self.suspects[service.name, instance_id] = None
+        elif self.suspects:
+            self.suspects.pop((service.name, instance_id), None)
 
         row = pack(record)
         service.rows[instance_id] = row
@@ -151,7 +159,7 @@ class ServiceTable:
         """Remove an instance. ``last`` is its final record, with the reason for the removal."""
         self._begin_change(service, last.revision)
         del service.rows[last.instance.id]
-        self.silent.pop((service.name, last.instance.id), None)
+        self.suspects.pop((service.name, last.instance.id), None)
         self.instance_count -= 1
         if not service.rows:
             del self.by_name[service.name]

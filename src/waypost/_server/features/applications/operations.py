@@ -58,9 +58,9 @@ class ApplicationOperations:
         hosts = dict[str, dict[str, str]]()
         for name, program in record.programs.items():
             async for replica in cooperatively(replicas_of(catalog, program)):
-                if is_just_restored or not replica.is_silent:
+                if is_just_restored or not replica.is_suspect:
                     alive.setdefault(replica.machine, set()).add(name)
-                if replica.host and not replica.is_silent:
+                if replica.host and not replica.is_suspect:
                     hosts.setdefault(replica.machine, {})[name] = replica.host
 
         return ApplicationState(

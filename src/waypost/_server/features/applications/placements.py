@@ -233,7 +233,7 @@ class _Comparison:
         self, program: RecordedProgram, replicas: list[Replica], version: str, wanted: int
     ) -> _Difference:
         """Compare the heard replicas on one machine with the recorded version and number."""
-        heard = [replica for replica in replicas if not replica.is_silent]
+        heard = [replica for replica in replicas if not replica.is_suspect]
         other_versions = [replica for replica in heard if replica.version != version]
 
         if self._is_deploying:
@@ -304,7 +304,7 @@ def _groups_of(program: RecordedProgram, replicas: list[Replica]) -> list[Replic
 
 
 def _state_of(program: RecordedProgram, replica: Replica) -> ReplicaState:
-    if replica.is_silent:
+    if replica.is_suspect:
         return "silent"
     # Nothing checks the health of a worker or a job.
     return replica.health if program.kind == "service" else "running"

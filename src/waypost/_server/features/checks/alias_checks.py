@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from waypost._base.protocol.health_checks import CheckState, CheckStatus, alias_target, worst
 from waypost._client.probes.probe_result import ProbeResult
-from waypost._server.catalog.instances.sessions import has_silent_session
+from waypost._server.catalog.instances.sessions import has_suspect_session
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.checks import CheckedInstance
 from waypost._server.features.checks.roster import RosterEntry
@@ -64,7 +64,7 @@ def _state_without_node_checks(target: Record, own: CheckedInstance) -> _TargetS
             counted_checks.append(check)
 
     health, _reason = worst(declared=own.declared, why="", checks=counted_checks)
-    return _TargetState(health, is_suspect=has_recent_silence or has_silent_session(target))
+    return _TargetState(health, is_suspect=has_recent_silence or has_suspect_session(target))
 
 
 class AliasChecks:

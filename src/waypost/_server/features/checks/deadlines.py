@@ -217,7 +217,7 @@ class Reaper:
             keys = catalog.nodes.each_on(state.node)  # All instances on the checked machine
 
         services = catalog.services
-        return any(key in services.silent and is_resolvable(services.record(key)) for key in keys)
+        return any(key in services.suspects and is_resolvable(services.record(key)) for key in keys)
 
 
 def _is_instance_check(state: CheckState) -> bool:

@@ -19,7 +19,7 @@ from waypost._base.protocol.health_checks import Check, CheckKey, CheckState, No
 from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
-from waypost._server.catalog.instances.sessions import has_silent_session
+from waypost._server.catalog.instances.sessions import has_suspect_session
 from waypost._server.features.checks.assignment import (
     Members,
     at_host,
@@ -224,5 +224,5 @@ class Prober:
         # and only if the process can still reach the registry.
         critical_ms = self._node.writes.cluster_ms(self._node.clock()) - state.since_ms
         has_failed_for_a_lease = state.is_silent and critical_ms >= session.ttl_ms
-        is_in_contact = not has_silent_session(record)
+        is_in_contact = not has_suspect_session(record)
         return has_failed_for_a_lease and is_in_contact

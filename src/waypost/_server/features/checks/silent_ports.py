@@ -19,7 +19,7 @@ from typing import Final
 
 from waypost._base.protocol.health_checks import is_agent_session
 from waypost._base.protocol.native.commands import Sweep
-from waypost._server.catalog.instances.sessions import has_silent_session
+from waypost._server.catalog.instances.sessions import has_suspect_session
 from waypost._server.catalog.tables.ownership import SESSION
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.registry.node import Node
@@ -57,7 +57,9 @@ class SilentPorts:
         self._node.on_stop.append(self._close)
 
     def _add(self, owned: TrackedSession) -> None:
-        is_in_grace = owned.silent is not None and self._node.clock() < owned.silent.grace_until_ns
+        is_in_grace = (
+            owned.suspect is not None and self._node.clock() < owned.suspect.grace_until_ns
+        )
         queue = self._in_grace if is_in_grace else self._others
         queue.push(self._owner_of(owned), owned)
         if self._task is None or self._task.done():
@@ -145,7 +147,7 @@ class ExpiredPorts:
             while True:
                 await wakeups().sleep(_ROUND_S)
                 leads = node.writes.can_append and not node.is_cut_off
-                keys = list(node.catalog.services.silent) if leads else []
+                keys = list(node.catalog.services.suspects) if leads else []
                 self._ports = await self._ports_of(keys)
 
                 ports = sorted(self._ports.values(), key=lambda port: port.tested_ns)
@@ -196,7 +198,7 @@ class ExpiredPorts:
         host = record.instance.host
         number = record.instance.port
         # ``SilentPorts`` tests the instances whose own session is silent.
-        if number == NO_PORT or has_silent_session(record):
+        if number == NO_PORT or has_suspect_session(record):
             return
 
         state = await self._reachability.port_state(host, number, port.origin, port.owner)

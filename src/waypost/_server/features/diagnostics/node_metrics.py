@@ -42,7 +42,7 @@ def metrics_of(registry: NodeRegistry) -> list[Metric]:
         metric("waypost_revision", status.revision),
         metric("waypost_services", status.services),
         metric("waypost_instances", status.instances),
-        metric("waypost_suspects", len(catalog.services.silent)),
+        metric("waypost_suspects", len(catalog.services.suspects)),
         metric("waypost_sessions", status.sessions),
         metric("waypost_connections", status.connections),
         metric("waypost_watchers", status.watchers),

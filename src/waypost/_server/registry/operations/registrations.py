@@ -32,7 +32,7 @@ from waypost._base.protocol.native.commands import (
     all_or_nothing,
 )
 from waypost._server.catalog.instances.registrations import REQUESTED_MAX, superseded
-from waypost._server.catalog.instances.sessions import has_silent_session
+from waypost._server.catalog.instances.sessions import has_suspect_session
 from waypost._server.catalog.rows import has_address_of, unpack
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.sessions import LEASE_PREFIX
@@ -224,7 +224,7 @@ class Leases:
             )
 
         tracked = self._node.tracked_session(record.session)
-        is_suspect = has_silent_session(record)
+        is_suspect = has_suspect_session(record)
         origin = origin_of(sender, PRINCIPAL.get())
         if tracked is not None and not is_suspect:
             self._node.sessions.renew(tracked, self._node.clock(), origin)

@@ -1,15 +1,15 @@
-"""Track the leases of this node's sessions, and report each session as silent or dead.
+"""Track the leases of this node's sessions, and report each session as suspect or dead.
 
 The node that holds a client's connection detects whether the client is alive. Pings and renewals
 therefore bypass the log and only update a timestamp. A session has three states:
 
 1. Alive: The node pings the client when it is idle.
-2. Silent: The connection has broken or the lease has ended. The node reports the silence through
-   the log, and tests the provider's port (see ``port_evidence``). A silent session that has no
+2. Suspect: The connection has broken or the lease has ended. The node reports the silence through
+   the log, and tests the provider's port (see ``port_evidence``). A suspect session that has no
    instances expires after its grace period without further proof.
 3. Dead: The port is closed. The node expires the session after its grace period.
 
-A silent session becomes alive only when the client attaches it again.
+A suspect session becomes alive only when the client attaches it again.
 
 The catalog determines which node has a session, and the tracked sessions follow it in three steps:
 
@@ -42,7 +42,7 @@ _STALE_MAX: Final = 1_024
 # A scheduled check, as (due time, sequence number, session id, attachment).
 _Entry = tuple[int, int, SessionId, Attachment]
 
-# The bounds of the interval between the port tests of a silent session. Within these bounds, the
+# The bounds of the interval between the port tests of a suspect session. Within these bounds, the
 # interval is 1/8 of the silence so far. Early tests are frequent, because a dying process may close
 # its port just after its connection. Later tests are rare, so that a long silence is cheap.
 _RETEST_NS_MIN: Final = 1_000_000_000
@@ -81,7 +81,7 @@ class SessionConnection(Protocol):
         ...
 
     def session_expired(self) -> None:
-        """Notify the connection that its session has been silent for its whole lease."""
+        """Notify the connection that its client has been silent for a whole lease."""
         ...
 
     def superseded(self, record: Record, by: int) -> None:
@@ -93,8 +93,8 @@ class SessionConnection(Protocol):
         ...
 
 
-class SilentState(PortEvidence):
-    """The grace period of a silent session, and the results of the tests of its port."""
+class SuspectState(PortEvidence):
+    """The grace period of a suspect session, and the results of the tests of its port."""
 
     grace_until_ns: int = 0  # The time before which the session does not end.
     # Called as soon as a test shows that the provider is dead.
@@ -112,7 +112,7 @@ class TrackedSession:
         "id",
         "last_contact_ns",
         "origin",
-        "silent",
+        "suspect",
         "ttl_ns",
     )
 
@@ -123,39 +123,39 @@ class TrackedSession:
         self.attachment = attachment
         self.ttl_ns = ttl_ns
         # How long the session outlives a broken connection. For a lease that is renewed by
-        # requests, it is the idle time after which the session becomes silent (see
+        # requests, it is the idle time after which the session becomes suspect (see
         # `idle_limit_ns`).
         self.grace_ns = grace_ns
         self.last_contact_ns = now_ns
         self.due_ns = now_ns  # The time of the next check (see `LeaseSchedule`).
         self.connection: SessionConnection | None = None
 
-        # The state of the silence, or None while the session is not silent.
-        self.silent: SilentState | None = None
+        # The state of the silence, or None while the session is not suspect.
+        self.suspect: SuspectState | None = None
 
         self.origin = ""  # The client's address, which determines the addresses that may be tested.
 
 
-def fall_silent(tracked: TrackedSession) -> SilentState:
-    """Mark a session as silent, and close its connection.
+def mark_suspect(tracked: TrackedSession) -> SuspectState:
+    """Mark a session as suspect, and close its connection.
 
-    The catalog may evict some instances of a silent session. The client notices that only when it
+    The catalog may evict some instances of a suspect session. The client notices that only when it
     attaches again, and closing the connection makes it do so.
     """
     connection = tracked.connection
     tracked.connection = None
-    if tracked.silent is None:
+    if tracked.suspect is None:
         # If the client is silent on an open connection, a firewall may be blocking its packets.
-        tracked.silent = SilentState(may_be_filtered=connection is not None)
-    silent = tracked.silent
+        tracked.suspect = SuspectState(may_be_filtered=connection is not None)
+    suspect = tracked.suspect
 
     if connection is not None:
         connection.session_expired()
-    return silent
+    return suspect
 
 
 def idle_limit_ns(tracked: TrackedSession) -> int:
-    """Return how long a session may be idle before it becomes silent.
+    """Return how long a session may be idle before it becomes suspect.
 
     That is normally its TTL. A lease that is renewed by requests may have a shorter grace period,
     after which its instance becomes suspect.
@@ -279,9 +279,9 @@ class TrackedSessions:
         if previous is not None and previous.connection not in (None, connection):
             previous.connection.session_moved()
         if previous is not None and previous.attachment == attachment:
-            # This attachment may have been reported as silent before the API handler got here.
+            # This attachment may have been reported as suspect before the API handler got here.
             # Keep that state, because only a new attachment ends a silence.
-            tracked.silent = previous.silent
+            tracked.suspect = previous.suspect
 
         self._held[session] = tracked
         self._unchecked.append(session)  # A later log entry may already have changed the session.
@@ -344,7 +344,7 @@ class TrackedSessions:
         now_ns: int,
         on_death: Callable[[], None] | None = None,
     ) -> None:
-        """Report the session of a broken connection as silent, or as dead without a grace period.
+        """Report the session of a broken connection as suspect, or as dead without a grace period.
 
         ``on_death`` is called as soon as the provider's port is known to be closed.
         """
@@ -360,7 +360,7 @@ class TrackedSessions:
         until_ns = now_ns + min(tracked.grace_ns, tracked.ttl_ns)
         # Without a port test or a grace period, the lost connection alone counts as death.
         is_dead = self.test_port is None or tracked.grace_ns == 0
-        tracked.silent = SilentState(
+        tracked.suspect = SuspectState(
             may_be_filtered=connection.was_reset,  # A firewall may also reject the port tests.
             is_dead=is_dead,
             grace_until_ns=until_ns,
@@ -372,14 +372,14 @@ class TrackedSessions:
         self, tracked: TrackedSession, host: str, state: PortState, now_ns: int
     ) -> None:
         """Record the state of a provider's port, and end the session if the provider has died."""
-        silent = tracked.silent
-        if self._held.get(tracked.id) is not tracked or silent is None or silent.is_dead:
+        suspect = tracked.suspect
+        if self._held.get(tracked.id) is not tracked or suspect is None or suspect.is_dead:
             return
 
-        if silent.shows_death(host, state, now_ns):
-            self.schedule.check_at(tracked, max(now_ns, silent.grace_until_ns))
-            if silent.on_death is not None:
-                silent.on_death()
+        if suspect.shows_death(host, state, now_ns):
+            self.schedule.check_at(tracked, max(now_ns, suspect.grace_until_ns))
+            if suspect.on_death is not None:
+                suspect.on_death()
 
     def forget_connection(self, connection: SessionConnection, session: str) -> None:
         """Forget a connection that this node has closed. The session's lease keeps running."""
@@ -394,24 +394,24 @@ class TrackedSessions:
         """Extend every lease by the time for which the event loop was blocked."""
         for tracked in self._held.values():
             tracked.last_contact_ns = min(now_ns, latest_contact_ns(tracked) + for_ns)
-            if tracked.silent is not None:
-                tracked.silent.grace_until_ns += for_ns
+            if tracked.suspect is not None:
+                tracked.suspect.grace_until_ns += for_ns
 
     def renew_all(self, now_ns: int) -> None:
         """Restart all leases after a period in which clients could not renew them.
 
-        A silent session gets a full lease as its grace period, so that its client can reconnect.
+        A suspect session gets a full lease as its grace period, so that its client can reconnect.
         """
         for tracked in self._held.values():
             tracked.last_contact_ns = now_ns
-            if tracked.silent is not None:
-                tracked.silent.grace_until_ns = now_ns + tracked.ttl_ns
-                self.schedule.check_at(tracked, tracked.silent.grace_until_ns)
+            if tracked.suspect is not None:
+                tracked.suspect.grace_until_ns = now_ns + tracked.ttl_ns
+                self.schedule.check_at(tracked, tracked.suspect.grace_until_ns)
 
     # Checking the leases
 
     def tick(self, now_ns: int) -> None:
-        """Ping idle clients, and report the sessions that are silent or dead."""
+        """Ping idle clients, and report the sessions that are suspect or dead."""
         for tracked in self.schedule.pop_due(now_ns):
             self._check(tracked, now_ns)
 
@@ -420,8 +420,8 @@ class TrackedSessions:
         tracked.last_contact_ns = latest_contact_ns(tracked)
         idle_ns = now_ns - tracked.last_contact_ns
         limit_ns = idle_limit_ns(tracked)
-        if tracked.silent is not None or idle_ns >= limit_ns:
-            self._check_silent(tracked, idle_ns, now_ns)
+        if tracked.suspect is not None or idle_ns >= limit_ns:
+            self._check_suspect(tracked, idle_ns, now_ns)
             return
 
         ping_interval_ns = tracked.ttl_ns // PINGS_PER_LEASE
@@ -431,17 +431,17 @@ class TrackedSessions:
         next_ping_ns = (idle_ns // ping_interval_ns + 1) * ping_interval_ns
         self.schedule.check_at(tracked, tracked.last_contact_ns + min(next_ping_ns, limit_ns))
 
-    def _check_silent(self, tracked: TrackedSession, idle_ns: int, now_ns: int) -> None:
-        """End a silent session if its provider is dead. Otherwise, report it and test its port."""
-        silent = fall_silent(tracked)
+    def _check_suspect(self, tracked: TrackedSession, idle_ns: int, now_ns: int) -> None:
+        """End a suspect session if its provider is dead. Otherwise, report it and test its port."""
+        suspect = mark_suspect(tracked)
         retest_ns = min(max(idle_ns // 8, _RETEST_NS_MIN), _RETEST_NS_MAX)
         due_ns = now_ns + retest_ns
-        is_in_grace = now_ns < silent.grace_until_ns
+        is_in_grace = now_ns < suspect.grace_until_ns
         if is_in_grace:
-            due_ns = min(due_ns, silent.grace_until_ns)
+            due_ns = min(due_ns, suspect.grace_until_ns)
         self.schedule.check_at(tracked, due_ns)
 
-        if silent.is_dead and not is_in_grace:
+        if suspect.is_dead and not is_in_grace:
             has_lease_ended = idle_ns >= idle_limit_ns(tracked)
             why = "lease expired: its port is closed" if has_lease_ended else "connection lost"
             self._propose(Expire(tracked.id, tracked.attachment, why))
@@ -453,7 +453,7 @@ class TrackedSessions:
         if command is not None and not is_early_expiry:
             self._propose(command)
 
-        if self.test_port is not None and not silent.is_dead:
+        if self.test_port is not None and not suspect.is_dead:
             self.test_port(tracked)
 
 
@@ -494,7 +494,7 @@ class Reconciler:
             self._reconcile(session.id, session, now_ns)
 
     def adopt_silence(self, session: Session, now_ns: int) -> None:
-        """Make a client attach again, because the catalog records its session as silent.
+        """Make a client attach again, because the catalog records its session as suspect.
 
         The report may come from the leader, while this node still has the client's connection.
         """
@@ -506,7 +506,7 @@ class Reconciler:
         self._reconcile(session.id, session, now_ns)
         tracked = self._sessions.find(session.id)
         assert tracked is not None, "a session of this node is tracked after it was reconciled"
-        fall_silent(tracked)
+        mark_suspect(tracked)
 
     def _reconcile(self, session_id: SessionId, session: Session | None, now_ns: int) -> None:
         """Drop a session that has ended or moved, or give a new attachment a full lease."""

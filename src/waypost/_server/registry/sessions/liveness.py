@@ -119,7 +119,7 @@ class Liveness:
 
         # Also adopt the silences that the catalog has already recorded for these sessions.
         services = self._writes.catalog.services
-        for record in map(services.record, services.silent):
+        for record in map(services.record, services.suspects):
             session = self._writes.catalog.sessions.find(record.session)
             if session and record.silence and record.silence.source == "session":
                 self._reconciler.adopt_silence(session, now_ns)
@@ -174,7 +174,7 @@ class Liveness:
                 self._lost_nodes.tick(now_ns)
             self._tokens.tick(now_ns)
 
-        if writes.can_append and catalog.services.silent:
+        if writes.can_append and catalog.services.suspects:
             serving_ms = (now_ns - self._serving_since_ns) // 1_000_000
             self._sweeper.tick(catalog, writes.cluster_ms(now_ns), serving_ms)
         else:

@@ -1,6 +1,6 @@
-"""Evict the silent instances that should no longer be kept. This code runs on the leader.
+"""Evict the suspect instances that should no longer be kept. This code runs on the leader.
 
-Each pass collects the inputs of the table in ``catalog.eviction`` for every silent instance, and
+Each pass collects the inputs of the table in ``catalog.eviction`` for every suspect instance, and
 proposes the evictions. Two of the inputs take work:
 
 - The ``Census`` of the service, which counts its instances.
@@ -31,7 +31,7 @@ _RETURN_MS: Final = 2_000
 
 _Address = tuple[str, int]
 
-# The time between two passes. It is short, because calls to a silent instance may reach another
+# The time between two passes. It is short, because calls to a suspect instance may reach another
 # program that now has its address.
 _INTERVAL_MS: Final = 200
 
@@ -102,8 +102,8 @@ class Sweeper:
         self._pass = None
 
     def _run(self, catalog: Catalog, now_ms: int, serving_for_ms: int) -> Iterator[int]:
-        """Run one pass, which decides about each silent instance and proposes the evictions."""
-        keys = list(catalog.services.silent)
+        """Run one pass, which decides about each suspect instance and proposes the evictions."""
+        keys = list(catalog.services.suspects)
         serving_since_ms = now_ms - serving_for_ms
         yield from self._address_reuse.update(catalog, keys, serving_since_ms)
 
@@ -173,7 +173,7 @@ class AddressReuse:
     """The results of the search, which are kept so that each update reads only new history."""
 
     def __init__(self) -> None:
-        # The latest registration at each silent instance's address, or None if none was found.
+        # The latest registration at each suspect instance's address, or None if none was found.
         self._latest: dict[_Address, _Registration | None] = {}
         self._searched_until: Revision = 0  # The revision up to which `_latest` covers the history.
 
@@ -191,12 +191,12 @@ class AddressReuse:
         return registration.at_ms > max(held_at_ms, 0) and not is_own
 
     def update(
-        self, catalog: Catalog, silent: list[InstanceKey], serving_since_ms: int
+        self, catalog: Catalog, suspects: list[InstanceKey], serving_since_ms: int
     ) -> Iterator[int]:
-        """Search for the addresses of the given silent instances, and forget all others."""
+        """Search for the addresses of the given suspect instances, and forget all others."""
         latest: dict[_Address, _Registration | None] = {}
         new_held_at_ms: list[int] = []  # One item for each instance with an unsearched address.
-        for key in silent:
+        for key in suspects:
             record = yield from read_record(catalog, key)
             if record is None or record.silence is None:
                 continue
@@ -216,7 +216,7 @@ class AddressReuse:
         """Return the revision after which the history must be searched.
 
         The search for the known addresses continues where it ended. For a new address, it goes back
-        to the time at which the silent instance last had that address.
+        to the time at which the suspect instance last had that address.
         """
         if not new_held_at_ms:
             return self._searched_until
@@ -236,7 +236,7 @@ class AddressReuse:
                 # number is never lower than the current revision.
                 has_moved = kind == "changed" and record.instance.incarnation >= entry.revision
                 is_registration = kind == "up" or has_moved
-                # A suspect instance is silent itself, so it is no proof of a new provider.
+                # Another suspect instance is no proof of a new provider.
                 if is_registration and not record.suspect and address in self._latest:
                     registration = _Registration(entry.at_ms, key_of(record), record.session)
                     self._latest[address] = registration
@@ -244,7 +244,7 @@ class AddressReuse:
 
 
 def last_held_at_ms(record: Record, silence: Silence, serving_since_ms: int) -> int:
-    """Return the last time at which a silent instance is known to have had its address.
+    """Return the last time at which a suspect instance is known to have had its address.
 
     That is normally the last contact. After an outage, however, all leases begin again although no
     provider has been heard. A contact at about that time is therefore no evidence, and the time at

@@ -337,7 +337,7 @@ async def test_ttl_checks_that_fall_silent_together_stay_passing(harness: Runner
 
     await harness.checks.report("orders", "o-1", "ttl", "critical", "out of memory")
     await harness.wait_for_removal("o-1")
-    assert len(harness.node.catalog.services.silent) == 3
+    assert len(harness.node.catalog.services.suspects) == 3
 
 
 async def test_silent_ttl_checks_are_evicted_if_half_are_heard(

@@ -109,7 +109,7 @@ async def test_service_on_two_machines_survives_their_silence(
 
     await machines.cut("m1", "m2", "consumer", seconds=25)
     assert machines.usable() == ["m1", "m2"]
-    assert len(machines.node.catalog.services.silent) == 2
+    assert len(machines.node.catalog.services.suspects) == 2
 
     # An agent delivers the renewals of its services some time after its first report.
     renewed, machines.renewed = machines.renewed, []
@@ -119,7 +119,7 @@ async def test_service_on_two_machines_survives_their_silence(
     await machines.run(10)
     assert [record.why for record in machines.node.catalog.records("web")] == ["", ""]
     assert all(map(is_pickable, machines.node.catalog.records("web")))
-    assert len(machines.node.catalog.services.silent) == 0
+    assert len(machines.node.catalog.services.suspects) == 0
     assert min(sizes) > 0
 
 
@@ -131,7 +131,7 @@ async def test_silence_keeps_no_locks_and_prefers_responsive_machines(machines: 
 
     await machines.cut("m1", "m2", "m3", seconds=6)
 
-    assert len(machines.node.catalog.services.silent) == 3
+    assert len(machines.node.catalog.services.suspects) == 3
     assert machines.usable() == ["m4"]
     await machines.registry.write([lock_session])
     assert machines.node.catalog.lock_sessions.find("lock") is None

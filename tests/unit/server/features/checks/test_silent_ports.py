@@ -62,7 +62,7 @@ async def test_providers_stay_registered_until_their_ports_close(protocol: str) 
             )
 
             await advance(20)
-            await wait_until(lambda: len(node.catalog.services.silent) == 3, "all are silent")
+            await wait_until(lambda: len(node.catalog.services.suspects) == 3, "all are silent")
             assert len((await server.request("/api/v1/services/orders")).json()["instances"]) == 3
 
             listeners[0].close()

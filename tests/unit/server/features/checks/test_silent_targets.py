@@ -128,7 +128,7 @@ async def test_service_stays_usable_without_a_route(
 
     assert targets.usable() == ALL
     assert min(counts) > 0
-    assert len(targets.node.catalog.services.silent) == 3
+    assert len(targets.node.catalog.services.suspects) == 3
 
 
 async def test_single_instance_with_many_checks_fails_on_time(targets: Targets) -> None:
@@ -173,7 +173,7 @@ async def test_silent_instances_yield_to_a_healthy_one_but_stay_registered(
 
     await targets.fail("", *ALL, seconds=11)
     assert targets.usable() == [*ALL, "4"]
-    assert len(targets.node.catalog.services.silent) == 0
+    assert len(targets.node.catalog.services.suspects) == 0
 
 
 @pytest.mark.parametrize(("stable", "ttl_ms"), [(ALL, 0), (["1"], 5_000), (["1"], 0)])
