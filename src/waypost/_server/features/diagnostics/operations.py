@@ -52,7 +52,8 @@ from waypost._server.features.diagnostics.visibility import (
 )
 from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.slots import SLOT_S, SLOTS
+from waypost._server.features.traffic.series import SLOTS
+from waypost._server.features.traffic.slots import SLOT_S
 from waypost._server.features.traffic.views import service_traffic, traffic_list, traffic_metrics
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,

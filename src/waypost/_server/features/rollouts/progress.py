@@ -16,7 +16,8 @@ from waypost._server.features.rollouts import holds
 from waypost._server.features.rollouts.fleet import Fleet, RestartComparison
 from waypost._server.features.rollouts.samples import PageLoads, Sampler
 from waypost._server.features.rollouts.witnesses import PROVIDERS, Witnesses
-from waypost._server.features.traffic.sums import Sums, merge
+from waypost._server.features.traffic.merging import merge
+from waypost._server.features.traffic.sums import Sums
 from waypost._server.tenants import tenant_of
 from waypost.model import Record
 

@@ -33,8 +33,8 @@ from waypost._base.protocol.reports.failures import (
     level_of,
 )
 from waypost._base.protocol.reports.traffic import REPORT_S, CallCounts
-from waypost._server.features.traffic.slots import Unreported
 from waypost._server.features.traffic.store import ROWS_MAX
+from waypost._server.features.traffic.window import Unreported
 from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit

@@ -24,21 +24,22 @@ import msgspec
 from waypost._base.protocol.native.diagnostics import TrafficSummary
 from waypost._base.protocol.reports.statuses import NO_INSTANCE
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource
+from waypost._server.features.traffic.series import SLOTS, Series
 from waypost._server.features.traffic.slots import (
     SLOT_S,
-    SLOTS,
     WINDOW_SLOTS,
     OpenSlot,
     Reporter,
-    Series,
     ServiceSlot,
+)
+from waypost._server.features.traffic.sums import Sums, total_of
+from waypost._server.features.traffic.window import (
     Unreported,
     Window,
     count_excess,
     merged_by_version,
     unreported_errors,
 )
-from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
 from waypost.model import ServiceName

@@ -19,10 +19,13 @@ from waypost._base.protocol.native.diagnostics import (
     VersionTraffic,
 )
 from waypost._base.protocol.reports.traffic import BUCKETS_PER_DOUBLING, upper_bound_s
+from waypost._server.features.traffic.merging import merge
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.traffic.slots import SLOT_S, SLOTS, WINDOW_SLOTS, Series, Window
+from waypost._server.features.traffic.series import SLOTS, Series
+from waypost._server.features.traffic.slots import SLOT_S, WINDOW_SLOTS
 from waypost._server.features.traffic.store import NO_VERSION
-from waypost._server.features.traffic.sums import Sums, merge, total_of
+from waypost._server.features.traffic.sums import Sums, total_of
+from waypost._server.features.traffic.window import Window
 from waypost._server.registry.metrics import Metric, Samples, metric
 from waypost._server.runtime.chunking import cooperatively, in_slices, sorted_cooperatively
 from waypost.model import Record, ServiceName, is_drained
