@@ -139,7 +139,7 @@ async def test_setting_holds_for_a_connection_that_awaited_the_first_instance(
     async with connection.open("tcp", is_early=True):
         await connection.register("a", connection.other_port)
         assert await connection.is_open()
-        assert connection.port.connections.is_patient
+        assert connection.port.connections.keeps_connections
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ class Connections(set["Connection"]):
     def __init__(self) -> None:
         super().__init__()
         self.is_stopping = False  # Whether connections close after their current request.
-        self.is_patient = False  # Whether connections wait for a peer that has stopped responding.
+        self.keeps_connections = False  # Whether to wait for a peer that has stopped responding.
         self.requests = 0  # The number of HTTP/1.1 requests in progress.
 
         # The connections whose input the next batch delivers.
@@ -242,7 +242,9 @@ class Connection(asyncio.Protocol, ABC):
         """Return True if the peer's machine has vanished. Call this method every second."""
         if self._keepalive is None:
             self._keepalive = Keepalive(self.transport)
-        return self._keepalive.has_expired(is_patient=self.open_connections.is_patient)
+        return self._keepalive.has_expired(
+            keeps_connections=self.open_connections.keeps_connections
+        )
 
     def time_out(self) -> None:
         """End the connection as the kernel does if the peer acknowledges nothing."""

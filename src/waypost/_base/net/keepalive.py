@@ -56,17 +56,17 @@ class _TcpOption(NamedTuple):
 
     number: int | None  # The option's number, or None if this system lacks the option.
     usual: int
-    patient: int
+    keeping: int
 
 
 # With these options, probes give up after 29 s, or after two hours for a patient connection. The
 # silence counts from the last acknowledgment, so frequent probes let a connection survive a longer
 # interruption.
 _OPTIONS: Final = (
-    _TcpOption(_TCP_KEEPIDLE, usual=5, patient=15),
-    _TcpOption(getattr(socket, "TCP_KEEPINTVL", None), usual=2, patient=60),
-    _TcpOption(getattr(socket, "TCP_KEEPCNT", None), usual=12, patient=120),
-    _TcpOption(_TCP_RTO_MAX_MS, usual=5_000, patient=_RTO_MAX_MS_DEFAULT),
+    _TcpOption(_TCP_KEEPIDLE, usual=5, keeping=15),
+    _TcpOption(getattr(socket, "TCP_KEEPINTVL", None), usual=2, keeping=60),
+    _TcpOption(getattr(socket, "TCP_KEEPCNT", None), usual=12, keeping=120),
+    _TcpOption(_TCP_RTO_MAX_MS, usual=5_000, keeping=_RTO_MAX_MS_DEFAULT),
 )
 
 
@@ -82,7 +82,7 @@ class _Counters(NamedTuple):
 class Keepalive:
     """Watches the peer of one connection."""
 
-    __slots__ = ("_is_patient", "_transport", "_wait_s")
+    __slots__ = ("_keeps_connections", "_transport", "_wait_s")
 
     def __init__(self, transport: asyncio.Transport) -> None:
         self._transport = transport
@@ -91,16 +91,16 @@ class Keepalive:
         self._wait_s = 0
 
         # The mode for which the socket's options are set, or None before the first check.
-        self._is_patient: bool | None = None
+        self._keeps_connections: bool | None = None
 
-    def has_expired(self, *, is_patient: bool) -> bool:
+    def has_expired(self, *, keeps_connections: bool) -> bool:
         """Return True if the peer has vanished. Call this method every second."""
-        if is_patient is not self._is_patient:
-            self._is_patient = is_patient
-            self._set_options(is_patient=is_patient)
+        if keeps_connections is not self._keeps_connections:
+            self._keeps_connections = keeps_connections
+            self._set_options(keeps_connections=keeps_connections)
 
         self._wait_s -= 1
-        if is_patient or self._wait_s > 0:
+        if keeps_connections or self._wait_s > 0:
             return False
         counters = _counters_of(self._transport)
         if counters is None:
@@ -110,7 +110,7 @@ class Keepalive:
         unanswered = max(counters.retransmissions, counters.probes)
         return self._wait_s <= 0 and unanswered >= _UNANSWERED_MIN
 
-    def _set_options(self, *, is_patient: bool) -> None:
+    def _set_options(self, *, keeps_connections: bool) -> None:
         sock = self._transport.get_extra_info("socket")
         if not sock:
             return
@@ -119,7 +119,7 @@ class Keepalive:
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
         for option in _OPTIONS:
             if option.number is not None:
-                value = option.patient if is_patient else option.usual
+                value = option.keeping if keeps_connections else option.usual
                 with suppress(*SOCKET_ERRORS):  # The kernel may be older than the option.
                     sock.setsockopt(socket.IPPROTO_TCP, option.number, value)
 

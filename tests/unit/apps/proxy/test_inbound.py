@@ -200,4 +200,4 @@ async def test_keep_connections_makes_the_inbound_proxy_patient(pair: ProxyPair)
     request = ConfigurationRequest("apply", wanted)
     await request_configuration(connection_string_for(pair.server), request)
 
-    await wait_until(lambda: pair.entrance.connections.is_patient)
+    await wait_until(lambda: pair.entrance.connections.keeps_connections)

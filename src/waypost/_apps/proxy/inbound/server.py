@@ -167,7 +167,7 @@ class InboundProxy:
             await asyncio.sleep(SWEEP_S)
             admission = self.authorizer.admission
             # With the setting keep_connections, a connection waits for a peer that is silent.
-            connections.is_patient = admission is not None and admission.keeps_connections
+            connections.keeps_connections = admission is not None and admission.keeps_connections
 
             for connection in list(connections):
                 connection.close_if_unused()

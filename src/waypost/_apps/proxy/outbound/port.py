@@ -143,7 +143,9 @@ class LocalPort:
 
         route = self.router.routes.get(self.upstream.host) or self._latest_route
         if route is not None:
-            self.connections.is_patient = bool(route.service.live_view.calls.keep_connections)
+            self.connections.keeps_connections = bool(
+                route.service.live_view.calls.keep_connections
+            )
             if self.dialer.spares:
                 self._close_outdated_spares(route.service)
 
@@ -153,7 +155,7 @@ class LocalPort:
                 self._warn_of_silent_peer(connection)
                 connection.time_out()
 
-        if not self.connections.is_patient:  # The service does not set keep_connections.
+        if not self.connections.keeps_connections:
             # An instance is wrong if it was replaced or its version was rejected, for example.
             self._resetter.reset_wrong_calls(self.open_calls)
             self._resetter.reset_dead_connections(self.connections)

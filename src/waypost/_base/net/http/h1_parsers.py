@@ -3,9 +3,9 @@
 The parser is llhttp, the C library behind ``httptools``. Hop-by-hop headers describe one connection
 and are not forwarded, so the ``PartCollector`` keeps them apart from the end-to-end headers.
 
-An *upgrade offer* is a request that asks to switch to another protocol, such as WebSocket. llhttp
+An *upgrade request* is a request that asks to switch to another protocol, such as WebSocket. llhttp
 stops after the head of an offer. It calls ``on_headers_complete``, and ``BaseRequestParser`` then
-calls ``_after_upgrade_offer`` with the remaining input. There are two cases:
+calls ``_after_upgrade_request`` with the remaining input. There are two cases:
 
 - The offer is supported, and becomes a request. Only its response shows whether the input after it
   is HTTP, so that input is stored unparsed until then.
@@ -210,13 +210,13 @@ class RequestReader(BaseRequestParser):
         # The real target of the current request if llhttp was given "/" instead, or b"".
         self._raw_target = b""
 
-        self._has_pending_offer = False  # Whether a supported upgrade offer waits for its response.
+        self._has_pending_upgrade = False  # Whether a supported upgrade waits for its response.
 
-        # The input that has arrived after an upgrade offer that waits for its response.
+        # The input that has arrived after an upgrade request that waits for its response.
         self.unparsed = b""
 
     def read(self, data: bytes) -> list[Part[Http1Request]]:
-        if self._has_pending_offer:
+        if self._has_pending_upgrade:
             self.unparsed += data
             return []
         if self.error:
@@ -260,10 +260,10 @@ class RequestReader(BaseRequestParser):
         self._fail(f"The request's headers took over {limit_s} s. Send them without a pause.")
 
     def decline_upgrade(self) -> list[Part[Http1Request]]:
-        """Read the input after an upgrade offer as HTTP."""
+        """Read the input after an upgrade request as HTTP."""
         unparsed = self.unparsed
         self.unparsed = b""
-        self._has_pending_offer = False
+        self._has_pending_upgrade = False
         return self.read(unparsed)
 
     def close(self) -> None:
@@ -282,14 +282,14 @@ class RequestReader(BaseRequestParser):
         method = self.unknown_method or parser.get_method()
         is_http_11 = version == "1.1"
 
-        # Recognize an upgrade offer. An unsupported one continues in ``_after_upgrade_offer``.
+        # Recognize an upgrade request. An unsupported one continues in ``_after_upgrade_request``.
         upgrade = b""
         if parser.should_upgrade():
             is_supported = is_http_11 and method != b"CONNECT" and self._may_upgrade()
             if not is_supported:
                 return
             upgrade = per_hop[b"upgrade"]
-            self._has_pending_offer = True
+            self._has_pending_upgrade = True
 
         # Validate the head.
         has_transfer_encoding = b"transfer-encoding" in per_hop
@@ -343,13 +343,13 @@ class RequestReader(BaseRequestParser):
         offers = self._collector.per_hop.get(b"upgrade", b"").lower().split(b",")
         return all(offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers)
 
-    def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
+    def _after_upgrade_request(self, rest: bytes) -> bytes | None:
         """Handle the input after the head of an offer. Return the input to parse next, if any."""
-        if self._has_pending_offer:
+        if self._has_pending_upgrade:
             self.unparsed = rest
             return None
         # The base class rejects CONNECT, and returns any other request without its offer.
-        return super()._after_upgrade_offer(rest)
+        return super()._after_upgrade_request(rest)
 
     def _take_lines_without_upgrade(self) -> list[bytes]:
         collector = self._collector

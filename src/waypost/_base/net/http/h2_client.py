@@ -5,7 +5,7 @@ While streams are open, the client has two ways to find out whether a silent ser
 - The client probes a connection with an empty SETTINGS frame, which the server must acknowledge. If
   it does not, the connection fails. The client sends no PING, because a gRPC server disconnects a
   client that pings it more often than every five minutes (gRFC A8).
-- A *trial connection* is a second connection to the server, which is closed again at once. If it
+- A *test connection* is a second connection to the server, which is closed again at once. If it
   succeeds, the next probe is postponed. It is tried only if no request has been sent since the
   latest probe, because Tomcat 10 disconnects after about ten probes without a request in between.
 
@@ -43,8 +43,8 @@ PROBE_AFTER_S: Final = 5
 # The silence before a probe in all other cases. See `_test_silent_server`.
 LATE_PROBE_AFTER_S: Final = 25
 
-# How long before a probe the trial connection starts, and how long it may take.
-_TRIAL_S: Final = 5
+# How long before a probe the test connection starts, and how long it may take.
+_TEST_CONNECTION_S: Final = 5
 
 # How long a server may take to acknowledge a probe, as for gRPC's keepalive by default.
 PROBE_TIMEOUT_S: Final = 20
@@ -75,7 +75,7 @@ class Http2Client(Http2Connection):
         # The number of streams that the connection can carry at a time.
         self.streams_max = STREAMS_MAX
 
-        # The seconds since the server last sent data or accepted a trial connection.
+        # The seconds since the server last sent data or accepted a test connection.
         self._silent_s = 0
 
         # The age of the unacknowledged probe, counted from 1, or 0 if there is no such probe.
@@ -86,7 +86,7 @@ class Http2Client(Http2Connection):
 
         self._connect_again = connect_again
         self._has_request_since_probe = False
-        self._trial: asyncio.Task[None] | None = None
+        self._connection_test: asyncio.Task[None] | None = None
 
         # The oldest stream that had no response at the latest call of `close_if_unused`.
         self._oldest_unanswered: Http2Stream | None = None
@@ -185,8 +185,8 @@ class Http2Client(Http2Connection):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        if self._trial is not None:
-            self._trial.cancel()
+        if self._connection_test is not None:
+            self._connection_test.cancel()
 
         if not self.ready.done():
             is_lost = self.error == error_of_loss(exc)
@@ -205,7 +205,7 @@ class Http2Client(Http2Connection):
         if self._silent_s == 1:  # The silence has just begun.
             self._signal_waiting_request()
 
-        if self.streams and self.open_connections.is_patient:
+        if self.streams and self.open_connections.keeps_connections:
             self._probe_age_s = 0  # The streams are configured to wait for a silent server.
         elif self._probe_age_s:
             self._wait_for_probe()
@@ -215,7 +215,7 @@ class Http2Client(Http2Connection):
             self.close_if_idle()
 
     def _test_silent_server(self) -> None:
-        """Send a probe or start a trial connection, if the silence has lasted long enough.
+        """Send a probe or start a test connection, if the silence has lasted long enough.
 
         - No request was sent since the latest probe: a trial after 20 s, and a probe after 25 s.
         - A request waits for its response: a probe after 25 s. The request's handler may be
@@ -223,8 +223,8 @@ class Http2Client(Http2Connection):
         - All requests have a response: a probe after 5 s.
         """
         if not self._has_request_since_probe:
-            if self._silent_s == LATE_PROBE_AFTER_S - _TRIAL_S:
-                self._trial = start_task("server test", self._try_connection)
+            if self._silent_s == LATE_PROBE_AFTER_S - _TEST_CONNECTION_S:
+                self._connection_test = start_task("server test", self._try_connection)
             probe_after_s = LATE_PROBE_AFTER_S
         elif self._oldest_unanswered is not None:
             probe_after_s = LATE_PROBE_AFTER_S
@@ -249,11 +249,11 @@ class Http2Client(Http2Connection):
         self.write_soon()
 
     async def _try_connection(self) -> None:
-        """Open and close a trial connection. If that works, postpone the next probe."""
+        """Open and close a test connection. If that works, postpone the next probe."""
         # A failure does not prove that the server is dead: one that is stopping refuses new
         # connections, but still serves this one. The probe that follows decides.
         with suppress(Exception):
-            async with asyncio.timeout(_TRIAL_S):
+            async with asyncio.timeout(_TEST_CONNECTION_S):
                 connection = await self._connect_again()
                 connection.close_if_idle()
             # Restart the count at 1. From 0, the next second would look like a new silence, and

@@ -55,7 +55,7 @@ class BaseRequestParser(ABC):
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
             head_end = upgrade.args[0]
-            return self._after_upgrade_offer(data[head_end:])
+            return self._after_upgrade_request(data[head_end:])
         except httptools.HttpParserError as error:
             # The parser doesn't report the position, so only the start of the data can be retried.
             is_at_start = not was_in_request and self._parsed_count == parsed_count
@@ -80,7 +80,7 @@ class BaseRequestParser(ABC):
     def _take_lines_without_upgrade(self) -> list[bytes]:
         """Return the header lines other than ``Upgrade``, and forget the current head."""
 
-    def _after_upgrade_offer(self, rest: bytes) -> bytes | None:
+    def _after_upgrade_request(self, rest: bytes) -> bytes | None:
         """Return the input without the offer, and prepare to parse its head again.
 
         Java's HTTP client offers an upgrade to HTTP/2 in its first requests. The parser skips the

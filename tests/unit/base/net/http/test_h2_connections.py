@@ -393,7 +393,7 @@ async def test_header_beyond_64_kib_affects_only_its_stream(name: bytes, step: i
 
 async def test_patient_client_waits_for_a_silent_server() -> None:
     client, server = await connected()
-    client.open_connections.is_patient = True
+    client.open_connections.keeps_connections = True
     response = send(client)
     for _ in range(2 * (LATE_PROBE_AFTER_S + PROBE_TIMEOUT_S)):
         client.close_if_unused()
