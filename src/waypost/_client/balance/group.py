@@ -170,7 +170,7 @@ def sample_of(endpoints: Sequence[TrackedEndpoint]) -> Sequence[TrackedEndpoint]
 
 
 def _is_working(endpoint: TrackedEndpoint) -> bool:
-    has_failures = endpoint.error_rate >= _WORKING_RATE or endpoint.ejection.strikes > 0
+    has_failures = endpoint.error_rate >= _WORKING_RATE or endpoint.ejection.failure_streak > 0
     return not has_failures and not endpoint.is_withdrawn
 
 

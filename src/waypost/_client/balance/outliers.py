@@ -42,13 +42,13 @@ _LASTING_STEP: Final = 1 / 256
 
 # The minimum number of strikes for an ejection. Two bad requests often reach the same instance
 # before any other instance has received one.
-_STRIKES: Final = 3
+_STREAK_MIN: Final = 3
 
 # The strikes for a failure before sending. The request cannot be at fault, so two are enough.
-_STRIKE_UNSENT: Final = 1.5
+_WEIGHT_UNSENT: Final = 1.5
 
 # The strikes for a call that overlaps the previous failure, as one glitch may have caused both.
-_STRIKE_OVERLAPPING: Final = 0.5
+_WEIGHT_OVERLAPPING: Final = 0.5
 
 # The significance level for ejecting an instance after consecutive failures. The pool computes the
 # probability of the failure streak from the failure rate of the other instances. If the probability
@@ -92,7 +92,7 @@ def kind_of_sent_failure(elapsed_ns: int, timeout_ns: float) -> Failure:
 class Ejection(msgspec.Struct, gc=False, eq=False):
     """The evidence against one instance, and its latest ejection. Times are on the pool's clock."""
 
-    strikes: float = 0.0  # The evidence from consecutive failures that the instance is broken.
+    failure_streak: float = 0.0  # The number of consecutive failures, weighted by `_weight_of`.
     last_failure_ns: int = 0
     failure_rate: float = 0.0  # The moving average of the fraction of calls that fail.
 
@@ -137,25 +137,25 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
     def note_served(self) -> None:
         """Record a success or a client error."""
-        self.strikes = 0.0
+        self.failure_streak = 0.0
         self._update_rates(failed=0)
 
     def note_failure(self, failure: Failure, began_ns: int, now_ns: int, served_ns: int) -> None:
         """Record a failure. ``served_ns`` is the last time at which any instance served a call."""
-        self.strikes += self._strikes_for(failure, began_ns, served_ns)
+        self.failure_streak += self._weight_of(failure, began_ns, served_ns)
         self.last_failure_ns = now_ns
         self._update_rates(failed=1)
 
-    def _strikes_for(self, failure: Failure, began_ns: int, served_ns: int) -> float:
-        is_first = not self.strikes
+    def _weight_of(self, failure: Failure, began_ns: int, served_ns: int) -> float:
+        is_first = not self.failure_streak
         # Some instance has served a call since the previous failure, or during the failed call.
         has_any_instance_served = served_ns >= self.last_failure_ns or served_ns >= began_ns
 
         overlaps_previous = not is_first and began_ns < self.last_failure_ns
         if overlaps_previous:
-            return _STRIKE_OVERLAPPING if has_any_instance_served else 0
+            return _WEIGHT_OVERLAPPING if has_any_instance_served else 0
         if failure == "unsent":
-            return _STRIKE_UNSENT
+            return _WEIGHT_UNSENT
         if failure == "timeout" or is_first:
             return 1
 
@@ -177,11 +177,11 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         a failure rate far above theirs.
         """
         others = [peer for peer in peers if peer is not self]
-        working = [peer for peer in others if peer.strikes < _STRIKES]
+        working = [peer for peer in others if peer.failure_streak < _STREAK_MIN]
         if not working:
             return ""
 
-        have_most_others_failed = median_low(peer.strikes for peer in others) > 0
+        have_most_others_failed = median_low(peer.failure_streak for peer in others) > 0
         rates = [max(peer.failure_rate, peer.lasting_failure_rate) for peer in working]
 
         # Estimate the chance that a call to a working instance fails in this way.
@@ -193,7 +193,7 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
             chance = 0.0  # No request explains this failure.
 
         # Eject the instance if a working one would hardly ever fail so many times in a row.
-        if self.strikes >= _STRIKES and chance**self.strikes < UNLIKELY:
+        if self.failure_streak >= _STREAK_MIN and chance**self.failure_streak < UNLIKELY:
             return "it failed several calls in a row"
 
         # Also eject an instance that fails much more often than the others.
@@ -219,7 +219,7 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
 
         # Leave out the peers with strikes. Their calls may be timing out, so that they still have a
         # fast sample from before a stall. The first instance to recover would look slow beside it.
-        measured = [peer for peer in peers if peer.typical_ns and not peer.strikes]
+        measured = [peer for peer in peers if peer.typical_ns and not peer.failure_streak]
         others = [peer for peer in measured if peer is not self]
         if not others:
             return ""

@@ -503,7 +503,9 @@ class ServicePool:
         # Steer the calls that cannot be retried away from the instance (see ``safer_than``). A
         # failure before sending needs no such protection, because any call can be retried after it.
         if outcome != "failed_before_sending":
-            consecutive_failures = ceil(endpoint.ejection.strikes) + endpoint.overload.rejections
+            consecutive_failures = (
+                ceil(endpoint.ejection.failure_streak) + endpoint.overload.rejections
+            )
             calls_to_avoid = consecutive_failures * _CALLS_TO_AVOID_PER_FAILURE
             endpoint.calls_left_to_avoid = min(calls_to_avoid, _CALLS_TO_AVOID_MAX)
 

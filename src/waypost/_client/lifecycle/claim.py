@@ -30,7 +30,7 @@ class Claim:
         """Pass ``on_original`` an occupant that has outlived its lease, if it had the id first."""
         self._on_original = on_original
         self._was_superseded = False
-        self._has_rival = False
+        self._has_duplicate = False
 
         # Whether the latest occupant had the address at which this replica listens.
         self._is_own_address = False
@@ -50,28 +50,28 @@ class Claim:
         """
         if record is not None and _is_live(record):
             self._is_own_address = (record.instance.host, record.instance.port) == address
-            self._see_occupant(record.instance, now_s, lease_s)
+            self._see_live_instance(record.instance, now_s, lease_s)
             return False
 
         # The instance of a dead process is silent for a while before it is removed, unless its
         # checks have failed too. No rival can have been at this replica's own address.
         has_vanished = record is None and self._live_since_s is not None
         if has_vanished and not self._is_own_address:
-            self._has_rival = True
+            self._has_duplicate = True
 
         self._live_since_s = None
         if self._gone_since_s is None:
             self._gone_since_s = now_s
-        if self._has_rival and now_s - self._gone_since_s < HANDOVER_S:
+        if self._has_duplicate and now_s - self._gone_since_s < HANDOVER_S:
             return False
 
-        self._has_rival = False
+        self._has_duplicate = False
         return True
 
     def note_superseded(self) -> None:
         """Record that another process has taken the id from this one."""
         self._was_superseded = True
-        self._has_rival = True
+        self._has_duplicate = True
         self.note_outage()
 
     def note_outage(self) -> None:
@@ -79,15 +79,15 @@ class Claim:
         self._live_since_s = None
         self._gone_since_s = None
 
-    def _see_occupant(self, occupant: Instance, now_s: float, lease_s: float) -> None:
+    def _see_live_instance(self, instance: Instance, now_s: float, lease_s: float) -> None:
         self._gone_since_s = None
         if self._live_since_s is None:
             self._live_since_s = now_s
 
         if now_s - self._live_since_s >= max(HANDOVER_S, _LEASES_OF_PROOF * lease_s):
-            self._has_rival = True
+            self._has_duplicate = True
             if not self._was_superseded:
-                self._on_original(occupant)
+                self._on_original(instance)
 
 
 def _is_live(record: Record) -> bool:
