@@ -38,7 +38,7 @@ from waypost._base.protocol.native.commands import ReportCheck
 from waypost._client.probes.pacer import ProbePacer
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
-from waypost._compat.agent.connections import Link
+from waypost._compat.agent.connections import ExtraConnection
 from waypost._server.features.checks.schedule import (
     SOON_S,
     confirmation_delay_s,
@@ -72,7 +72,7 @@ FAILED_MAX: Final = 16
 _REPORT_BYTES: Final = 1_024
 
 
-class Finding(NamedTuple):
+class LatestResult(NamedTuple):
     """The state that the agent's probes have determined for a check."""
 
     status: CheckStatus
@@ -93,7 +93,7 @@ class CheckTracker:
     def __init__(self, in_catalog: CheckState) -> None:
         # The check's definition, and the state that the catalog is known to have.
         self.in_catalog = in_catalog
-        self.finding: Finding | None = None  # The latest finding, or None before the first one.
+        self.latest: LatestResult | None = None  # The latest finding, or None before the first one.
         # Whether the check is critical only because its probes time out. The agent tracks this
         # itself, because the catalog may not receive every finding.
         self._has_only_timed_out = in_catalog.has_timed_out
@@ -102,23 +102,23 @@ class CheckTracker:
 
     @property
     def status(self) -> CheckStatus:
-        return self.in_catalog.status if self.finding is None else self.finding.status
+        return self.in_catalog.status if self.latest is None else self.latest.status
 
     @property
     def has_unsent_status(self) -> bool:
         """Whether the catalog may lack the status of the finding."""
-        if self.finding is None:
+        if self.latest is None:
             return False
         timeout_became_failure = self.in_catalog.has_timed_out and not self._has_only_timed_out
-        is_different = self.finding.status != self.in_catalog.status or timeout_became_failure
+        is_different = self.latest.status != self.in_catalog.status or timeout_became_failure
         return is_different or self._awaits_confirmation
 
     @property
     def needs_report(self) -> bool:
         """Whether the catalog may lack the status or the output of the finding."""
-        if self.finding is None:
+        if self.latest is None:
             return False
-        return self.has_unsent_status or self.finding.abbreviated_output != self.in_catalog.output
+        return self.has_unsent_status or self.latest.abbreviated_output != self.in_catalog.output
 
     def record(
         self, status: CheckStatus, output: str, *, is_timeout: bool, is_answered: bool
@@ -126,16 +126,16 @@ class CheckTracker:
         """Make the result of a probe the new finding."""
         had_no_other_failure = self.status != "critical" or self._has_only_timed_out
         self._has_only_timed_out = is_timeout and had_no_other_failure
-        self.finding = Finding(status, output, abbreviated(output), is_answered)
+        self.latest = LatestResult(status, output, abbreviated(output), is_answered)
 
     def to_report(self, key: CheckKey) -> ReportCheck:
-        assert self.finding is not None
+        assert self.latest is not None
         return ReportCheck(
             *key,
-            self.finding.status,
-            self.finding.output,
+            self.latest.status,
+            self.latest.output,
             has_timed_out=self._has_only_timed_out,
-            is_answered=self.finding.is_answered,
+            is_answered=self.latest.is_answered,
         )
 
     def mark_sent(self) -> None:
@@ -344,7 +344,7 @@ class _RunningCheck:
 
         The check keeps its status. If it is new and critical, its output tells users why.
         """
-        has_result = self.tracker.finding is not None or self.tracker.in_catalog.output
+        has_result = self.tracker.latest is not None or self.tracker.in_catalog.output
         if self.tracker.status == "critical" and not has_result:
             self._record(result)
 
@@ -357,7 +357,7 @@ class _RunningCheck:
         The failure must not change the status. If the check was registered as critical, its first
         failure is still reported, so that users can see the cause in the output.
         """
-        if self.tracker.status == "critical" and self.tracker.finding is None:
+        if self.tracker.status == "critical" and self.tracker.latest is None:
             self._record(result)
         return grace_delay_s(self.tracker.in_catalog.check, grace_left_s)
 
@@ -390,10 +390,10 @@ class _RunningCheck:
             return ProbeResult("critical", f"The probe failed: {error}")
 
     def _fails_for_new_reason(self, result: ProbeResult) -> bool:
-        finding = self.tracker.finding
-        if finding is None or finding.status != "critical" or result.status != "critical":
+        latest = self.tracker.latest
+        if latest is None or latest.status != "critical" or result.status != "critical":
             return False
-        return is_other_failure(self.tracker.in_catalog.check, finding.output, _output_of(result))
+        return is_other_failure(self.tracker.in_catalog.check, latest.output, _output_of(result))
 
     def _record(self, result: ProbeResult) -> None:
         """Make a probe's result the check's new finding, and have it reported."""
@@ -436,18 +436,20 @@ class CheckExchange:
         """
         return self.local.unsent_critical_hashes() if self._has_listing else None
 
-    async def fetch_listing(self, link: Link, machine: str) -> bytes | None:
+    async def fetch_listing(self, connection: ExtraConnection, machine: str) -> bytes | None:
         """Return the encoded listing of a machine, or None after a failure."""
-        return await self._request(link, wire.AGENT_ENTRIES, machine)
+        return await self._request(connection, wire.AGENT_ENTRIES, machine)
 
     def use_listing(self, listing: agent_wire.AgentEntries) -> None:
         self.local.update(listing.probed)
         self._has_listing = True
         self.are_results_due.set()  # A restored registry can have outdated results.
 
-    async def send_results(self, link: Link, batch: agent_wire.AgentResults) -> bool:
+    async def send_results(
+        self, connection: ExtraConnection, batch: agent_wire.AgentResults
+    ) -> bool:
         """Send a batch of results, and return True if the registry has stored it."""
-        if await self._request(link, wire.AGENT_RESULTS, batch) is None:
+        if await self._request(connection, wire.AGENT_RESULTS, batch) is None:
             return False
         self.local.confirm(batch.results)
         return True
@@ -456,14 +458,16 @@ class CheckExchange:
         """Record that no batch waits for another attempt, so results no longer count as failing."""
         self._failing_since_s.pop(wire.AGENT_RESULTS, None)
 
-    async def _request(self, link: Link, kind: int, request: object) -> bytes | None:
+    async def _request(
+        self, connection: ExtraConnection, kind: int, request: object
+    ) -> bytes | None:
         """Send a request, and return the body of the response or None after a failure."""
         was_failing = kind in self._failing_since_s
         # The request counts as failing until it succeeds, so a request that hangs counts too.
         self._failing_since_s.setdefault(kind, time.monotonic())
 
         try:
-            body = await link.request(kind, wire.encode(request))
+            body = await connection.request(kind, wire.encode(request))
         except WaypostError as error:
             if not was_failing:
                 self._on_failure(error)

@@ -37,7 +37,7 @@ log = logging.getLogger("waypost.agent")
 API_SEARCH_S: Final = 5.0
 
 
-class Link:
+class ExtraConnection:
     """A separate connection for one kind of work, so that this work delays no other kind."""
 
     def __init__(self, connect: Callable[[], Awaitable[NodeConnection]]) -> None:
@@ -148,7 +148,7 @@ class NodeConnections:
         )
         # The HTTP connections, or None while the agent is disconnected or its node hangs.
         self.tunnels: Tunnels | None = None
-        self._links: list[Link] = []
+        self._extras: list[ExtraConnection] = []
         self._sync = sync
         self._on_tunnels_open = on_tunnels_open
 
@@ -168,11 +168,11 @@ class NodeConnections:
         """The channel's connection, or None while the agent is disconnected or its node hangs."""
         return self.channel.connection if self.tunnels is not None else None
 
-    def new_link(self) -> Link:
+    def add_extra(self) -> ExtraConnection:
         """Return another connection to the current node, which follows a failover."""
-        link = Link(self._connect_again)
-        self._links.append(link)
-        return link
+        extra = ExtraConnection(self._connect_again)
+        self._extras.append(extra)
+        return extra
 
     async def _connect_again(self) -> NodeConnection:
         if (connection := self.main) is None:
@@ -211,5 +211,5 @@ class NodeConnections:
         if self.tunnels is not None:
             self.tunnels.close()
         self.tunnels = None
-        for link in self._links:
-            link.close()
+        for extra in self._extras:
+            extra.close()

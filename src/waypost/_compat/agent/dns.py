@@ -31,7 +31,7 @@ from msgspec import structs
 from waypost._base.os.rng import random
 from waypost._base.protocol.native import agent_wire, wire
 from waypost._compat.agent.cache import Entry
-from waypost._compat.agent.connections import Link
+from waypost._compat.agent.connections import ExtraConnection
 from waypost._compat.agent.dns_cache import DnsCache, Exchange, Query, digest_of
 from waypost._compat.agent.lookups import STALE_AFTER_S, Lookups, NodeSnapshot
 from waypost._compat.agent.session import AgentSession
@@ -76,7 +76,9 @@ class QueryQueue:
     ``QueuePlace``, which counts the query there.
     """
 
-    def __init__(self, link: Link, priority: Priority, *, is_by_identity: bool = False) -> None:
+    def __init__(
+        self, connection: ExtraConnection, priority: Priority, *, is_by_identity: bool = False
+    ) -> None:
         """Create a queue whose accounts are client addresses, or else identities."""
         if is_by_identity:
             # One tenant may take half of the queue, and its accounts divide that half.
@@ -88,7 +90,7 @@ class QueryQueue:
             self.waiting = SharedLimit(per_tenant=WAITING_MAX)
             self._in_flight = Slots(SharedLimit(per_tenant=IN_FLIGHT_MAX))
         self.priority = priority
-        self._link = link
+        self._connection = connection
 
     async def send(self, account: str, query: agent_wire.AgentQuery) -> agent_wire.AgentReply:
         """Send a query as soon as its account has a free slot, and return the node's response."""
@@ -99,7 +101,7 @@ class QueryQueue:
                 request.exception()  # Retrieve the error, in case the client has stopped waiting.
 
         await self._in_flight.take(account)
-        task = asyncio.create_task(self._link.request(wire.AGENT_DNS, wire.encode(query)))
+        task = asyncio.create_task(self._connection.request(wire.AGENT_DNS, wire.encode(query)))
         task.add_done_callback(release_slot)
 
         # Unlike ``await task``, this does not cancel the task if the caller is canceled. The node
@@ -153,10 +155,10 @@ class DnsProxy:
         self, session: AgentSession, lookups: Lookups, connection_tracker: ConnectionTracker
     ) -> None:
         self._session = session
-        self._internal = QueryQueue(session.connections.new_link(), Priority.INPUT)
-        self._external = QueryQueue(session.connections.new_link(), Priority.BULK)
+        self._internal = QueryQueue(session.connections.add_extra(), Priority.INPUT)
+        self._external = QueryQueue(session.connections.add_extra(), Priority.BULK)
         self._host_names = QueryQueue(
-            session.connections.new_link(), Priority.BULK, is_by_identity=True
+            session.connections.add_extra(), Priority.BULK, is_by_identity=True
         )
         self._cache = DnsCache(lookups)
         self._connection_tracker = connection_tracker

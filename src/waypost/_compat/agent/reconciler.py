@@ -27,7 +27,7 @@ from typing import Final
 from waypost._base.protocol.native import agent_wire
 from waypost._base.protocol.native.agent_wire import AgentEntries
 from waypost._compat.agent.checks import CheckExchange
-from waypost._compat.agent.connections import Link, NodeConnections
+from waypost._compat.agent.connections import ExtraConnection, NodeConnections
 from waypost._compat.agent.journal import Entry, Journal, ListedSubjects
 from waypost._compat.agent.replay import Replay
 from waypost._compat.agent.reporter import Reporter
@@ -140,7 +140,7 @@ class Reconciler:
     async def run(self) -> None:
         """Fetch the listing if it has changed, and reconcile the journal, after each heartbeat."""
         reporter = self._reporter
-        link = self._connections.new_link()
+        extra = self._connections.add_extra()
         while True:
             await reporter.has_new_response.wait()
             reporter.has_new_response.clear()
@@ -151,7 +151,7 @@ class Reconciler:
 
             fetching_pause_s = 0.0
             if state.version != self._listing_version:
-                size = await self._update_listing(link, state)
+                size = await self._update_listing(extra, state)
                 if size is None:
                     continue
                 fetching_pause_s = size / LISTED_BYTES_PER_S
@@ -160,10 +160,12 @@ class Reconciler:
             comparing_pause_s = len(self._journal) / RECONCILED_PER_S
             await asyncio.sleep(fetching_pause_s + comparing_pause_s)
 
-    async def _update_listing(self, link: Link, state: agent_wire.AgentState) -> int | None:
+    async def _update_listing(
+        self, extra: ExtraConnection, state: agent_wire.AgentState
+    ) -> int | None:
         """Fetch the listing and return its size in bytes, or None if no usable one has arrived."""
         connection = self._connections.main
-        body = await self._checks.fetch_listing(link, self._machine)
+        body = await self._checks.fetch_listing(extra, self._machine)
         if body is None or connection is not self._connections.main:
             return None
 

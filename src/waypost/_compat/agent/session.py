@@ -70,7 +70,7 @@ class AgentSession:
         )
         self._channel = self.connections.channel
         # The connection for sending check results and for looking up accounts.
-        self._small_requests = self.connections.new_link()
+        self._small_requests = self.connections.add_extra()
 
         self.apis = NeededApis(needed_apis, fail_over=self._channel.leave)
         self._checks = CheckExchange(dialer, self._log_check_failure)

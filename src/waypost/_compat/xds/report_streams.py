@@ -16,9 +16,9 @@ The two kinds of client react differently:
   requests a longer interval between reports when a tenant has more streams.
 
 The time for receiving a message cannot be measured directly, because it is spent in gRPC's threads
-and in the TLS relay. The budget therefore also tracks the *unpaid* time, which is the CPU time that
-the whole process has used, minus all charges. A busy stream passes the result of
-``measure_unpaid_us`` to ``take`` as the measurement for receiving its message.
+and in the TLS relay. The budget therefore also tracks the *uncharged* time, which is the CPU time
+that the whole process has used, minus all charges. A busy stream passes the result of
+``measure_uncharged_us`` to ``take`` as the measurement for receiving its message.
 """
 
 import asyncio
@@ -58,8 +58,8 @@ _ENTRY_US: Final = 7
 # has another cause, such as a garbage collection.
 _OVERRUN_MAX: Final = 5
 
-# The most unpaid time that can accumulate. It is enough for receiving a batch of messages.
-_UNPAID_US_MAX: Final = 50_000
+# The most uncharged time that can accumulate. It is enough for receiving a batch of messages.
+_UNCHARGED_US_MAX: Final = 50_000
 
 # The number of load reports per second that the node requests from all clients of one tenant.
 # Reading that many reports uses about half of the tenant's share of the budget.
@@ -97,8 +97,8 @@ class ReportBudget:
         self._second = 0  # The second of the clock to which `_spent` applies.
         self._spent = SharedLimit(CPU_US_PER_S)
         # A reading of the process's CPU clock, which each charge moves forward by its amount. The
-        # distance from this reading to the current one is the unpaid time.
-        self._paid_us = 0.0
+        # distance from this reading to the current one is the uncharged time.
+        self._charged_us = 0.0
         self._streams = SharedLimit(STREAMS_MAX)
 
     @contextlib.contextmanager
@@ -119,16 +119,16 @@ class ReportBudget:
         streams = self._streams.held_by_tenant(tenant_of(account))
         return min(streams / _LOAD_REPORTS_PER_S, INTERVAL_S_MAX)
 
-    def measure_unpaid_us(self) -> float:
-        """Bring the unpaid time into the range from 0 to ``_UNPAID_US_MAX``, and return it."""
+    def measure_uncharged_us(self) -> float:
+        """Clamp the uncharged time between 0 and ``_UNCHARGED_US_MAX``, and return it."""
         now_us = process_time() * 1e6
-        if self._paid_us > now_us:
+        if self._charged_us > now_us:
             # Estimated charges have exceeded the real time. The excess is not carried forward.
-            self._paid_us = now_us
-        elif self._paid_us < now_us - _UNPAID_US_MAX:
+            self._charged_us = now_us
+        elif self._charged_us < now_us - _UNCHARGED_US_MAX:
             # Write off the older time, which was probably spent on other work.
-            self._paid_us = now_us - _UNPAID_US_MAX
-        return now_us - self._paid_us
+            self._charged_us = now_us - _UNCHARGED_US_MAX
+        return now_us - self._charged_us
 
     def take(self, account: str, cost: int, measured_us: float | None = None) -> bool:
         """Charge an account, and return True unless it had already used its share.
@@ -147,7 +147,7 @@ class ReportBudget:
             if measured_us is not None:
                 cost_us = min(round(measured_us), cost_us * _OVERRUN_MAX)
             self._spent.add(account, cost_us)
-            self._paid_us += cost_us
+            self._charged_us += cost_us
         return has_room
 
     async def wait_for_renewal(self) -> None:
@@ -264,8 +264,8 @@ class ReportStream:
         cost = _MESSAGE_COST + size // _BYTES_PER_COST
         sends_often = self._clock() - self._read_s < _OFTEN_S
         while True:
-            unpaid_us = self._budget.measure_unpaid_us() if sends_often else None
-            if self._budget.take(account, cost, measured_us=unpaid_us):
+            uncharged_us = self._budget.measure_uncharged_us() if sends_often else None
+            if self._budget.take(account, cost, measured_us=uncharged_us):
                 return
             self._is_partial = True
             await self._budget.wait_for_renewal()

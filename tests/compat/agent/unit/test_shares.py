@@ -247,7 +247,7 @@ async def test_result_does_not_wait_for_the_results_of_another_tenant(
         await cut(relay, agent)
         probes.update(other=ProbeResult("passing", "x" * 5_000), web=ProbeResult("passing", "ok"))
         await wait_until(
-            lambda: all(c.tracker.finding for c in local._running.values()), "all have results"
+            lambda: all(c.tracker.latest for c in local._running.values()), "all have results"
         )
 
         batch = local.take_batch()
@@ -331,7 +331,7 @@ async def test_only_failed_checks_fail_while_no_result_can_be_sent(
             lambda: statuses(server, "web") == statuses(server, "other") == ["passing"], "both pass"
         )
 
-        monkeypatch.setattr(connections.Link, "request", refuse)
+        monkeypatch.setattr(connections.ExtraConnection, "request", refuse)
         probes["other"] = ProbeResult("critical", "refused")
 
         await wait_until(lambda: statuses(server, "other") == ["critical"], "the check fails")

@@ -372,12 +372,12 @@ def test_cpu_time_of_the_process_is_charged_once(monkeypatch: pytest.MonkeyPatch
     cpu_s = [100.0]
     monkeypatch.setattr(report_streams, "process_time", lambda: cpu_s[0])
     budget = ReportBudget(lambda: 0)
-    budget.take("earlier", 10_000, budget.measure_unpaid_us())
+    budget.take("earlier", 10_000, budget.measure_uncharged_us())
 
     cpu_s[0] += 0.003
     budget.take("flood", 100, 1_000)
 
-    assert budget.measure_unpaid_us() == pytest.approx(2_000)
+    assert budget.measure_uncharged_us() == pytest.approx(2_000)
 
 
 def test_resources_ask_for_load_reports_and_name_the_cluster_in_each_route() -> None:
