@@ -59,13 +59,13 @@ def is_address(account: str) -> bool:
     return account.endswith(("@", f"@{_NO_TOKEN}"))
 
 
-def describe(party: str, article: str = "the") -> str:
+def describe(account_or_tenant: str, article: str = "the") -> str:
     """Return the name of an account or a tenant, for use in an error message."""
-    name, at, rule = party.partition("@")
+    name, at, rule = account_or_tenant.partition("@")
     if at and rule in ("", _NO_TOKEN):
         noun = f"address {name}" if name else "group of clients without a token"
     else:
-        noun = f"identity {party!r}" if name else f"trust rule {rule!r}"
+        noun = f"identity {account_or_tenant!r}" if name else f"trust rule {rule!r}"
     return f"{article} {noun}"
 
 
@@ -85,14 +85,14 @@ def in_turns[T](
     equal. The items of one account keep their order.
     """
 
-    def interleaved(queue: Iterable[T], party_of: Callable[[T], str]) -> list[T]:
+    def interleaved(queue: Iterable[T], group_of: Callable[[T], str]) -> list[T]:
         """Sort the items by how much their party has been served once the item is done."""
         served = Counter[str]()
 
         def finish_of(item: T) -> int:
-            party = party_of(item)
-            served[party] += size_of(item)
-            return served[party]
+            group = group_of(item)
+            served[group] += size_of(item)
+            return served[group]
 
         # The key is a running total. That works because ``sorted`` computes each key exactly once,
         # in the order of the input.

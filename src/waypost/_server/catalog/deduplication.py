@@ -138,8 +138,8 @@ def _dominant(usage: Counter[str]) -> str | None:
     """Return the party that dominates a table, if there is one. The name decides a tie."""
     if not usage:
         return None
-    party = max(usage, key=lambda name: (usage[name], name))
-    return party if usage[party] * _DOMINANT_SHARE > usage.total() else None
+    largest = max(usage, key=lambda name: (usage[name], name))
+    return largest if usage[largest] * _DOMINANT_SHARE > usage.total() else None
 
 
 class BulkTable:

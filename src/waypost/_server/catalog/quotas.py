@@ -51,7 +51,7 @@ from waypost._base.protocol.native.commands import (
 )
 from waypost._base.protocol.native.declarations import NAMED_KINDS, Entry, EntryChange
 from waypost._base.protocol.versioned import encoded_size
-from waypost._server.catalog.configuration.declarations import applicant_of, plan, resource_of
+from waypost._server.catalog.configuration.declarations import applier_of, plan, resource_of
 from waypost._server.catalog.instances.checks import CHECKS_MAX
 from waypost._server.catalog.instances.nodes import NODES_MAX
 from waypost._server.catalog.keys.lock_sessions import LOCK_SESSIONS_MAX
@@ -93,7 +93,7 @@ _DECLARATION_BYTES: Final = 8 << 10
 # charged one by one. This amount covers all of them if their text is ASCII.
 _RUNS_BYTES: Final = 64 << 10
 
-_MeasuredWrite = OnNode | OnService | OnCheck
+_UnsizedWrite = OnNode | OnService | OnCheck
 
 # The `owner` for `_recount` that leaves a resource with the owner that it has.
 _CURRENT_OWNER: Final = ""
@@ -143,12 +143,12 @@ def _run_with_all_tests(
 ) -> Outcome:
     """Check any command against the limits, run it, and record the owners."""
     charges = charges_of(catalog, acts_for.name, command)
-    measured_writes = _measured_writes_of(command)
+    unsized_writes = _unsized_writes_of(command)
 
     if acts_for.quota is None:  # The writer is an admin.
         charges = _without_takeovers(catalog, charges)
-    elif charges or measured_writes:
-        refused = _refusal(catalog, acts_for.name, acts_for.quota, charges, measured_writes)
+    elif charges or unsized_writes:
+        refused = _refusal(catalog, acts_for.name, acts_for.quota, charges, unsized_writes)
         if refused:
             return refused
 
@@ -159,8 +159,8 @@ def _run_with_all_tests(
 
     if charges:
         _record_charges(catalog, charges, keys_before)
-    for operation in measured_writes:
-        _record_measured_write(catalog, acts_for, operation)
+    for operation in unsized_writes:
+        _record_unsized_write(catalog, acts_for, operation)
     if isinstance(command, DropCheck):  # If the check was a node's, that node now uses less.
         _recount(catalog, (NODE, command.node), _CURRENT_OWNER)
     return outcome
@@ -171,23 +171,23 @@ def _refusal(
     writer: str,
     quota: Quota,
     charges: dict[Resource, Share],
-    measured_writes: Sequence[_MeasuredWrite],
+    unsized_writes: Sequence[_UnsizedWrite],
 ) -> Refused | None:
     """Run the three tests, and return the refusal of the first one that fails."""
     owners = catalog.owners
     refused = owners.refusal_of_charges(charges, quota) if charges else None
-    if not refused and measured_writes:
+    if not refused and unsized_writes:
         refused = owners.refusal_if_over_quota(writer, quota)
     if refused:
         return refused
-    return _refusal_of_registry_limits(catalog, tenant_of(writer), charges, measured_writes)
+    return _refusal_of_registry_limits(catalog, tenant_of(writer), charges, unsized_writes)
 
 
 def _refusal_of_registry_limits(
     catalog: Catalog,
     tenant: str,
     charges: dict[Resource, Share],
-    measured_writes: Sequence[_MeasuredWrite],
+    unsized_writes: Sequence[_UnsizedWrite],
 ) -> Refused | None:
     """Return a refusal if a command adds more than its tenant's fair part of a limit."""
     owners = catalog.owners
@@ -203,7 +203,7 @@ def _refusal_of_registry_limits(
         if kind == LOCK_SESSION:
             lock_sessions += 1
 
-    for operation in measured_writes:
+    for operation in unsized_writes:
         if isinstance(operation, OnNode) and operation.entry.name not in catalog.nodes.entries:
             nodes += 1
         if isinstance(operation, OnCheck):
@@ -237,7 +237,7 @@ def _fair_part_is_used(tenant: str, what: str, used: int, limit: int) -> Refused
     )
 
 
-def _measured_writes_of(command: Command) -> list[_MeasuredWrite]:
+def _unsized_writes_of(command: Command) -> list[_UnsizedWrite]:
     """Return a command's measured writes, each in the form of a transaction's operation."""
     match command:
         case PutNode(entry):
@@ -248,7 +248,7 @@ def _measured_writes_of(command: Command) -> list[_MeasuredWrite]:
             return [
                 operation
                 for operation in operations
-                if isinstance(operation, _MeasuredWrite) and operation.verb == "set"
+                if isinstance(operation, _UnsizedWrite) and operation.verb == "set"
             ]
         case _:
             return []
@@ -268,7 +268,7 @@ def _record_charges(
             catalog.owners.put(resource, usage)
 
 
-def _record_measured_write(catalog: Catalog, acts_for: ActFor, operation: _MeasuredWrite) -> None:
+def _record_unsized_write(catalog: Catalog, acts_for: ActFor, operation: _UnsizedWrite) -> None:
     """Update the usage of the resource that an operation has set, unless the operation failed."""
     # An admin has no quota and takes nothing over.
     writer = _CURRENT_OWNER if acts_for.quota is None else acts_for.name
@@ -425,7 +425,7 @@ def _charge_of_check(
 
 def _charges_of_configuration(catalog: Catalog, name: str, command: Apply) -> dict[Resource, Share]:
     """Return the quota usage of the declarations that an identity's command writes or prunes."""
-    changes = plan(catalog, command, applicant_of(catalog, name))
+    changes = plan(catalog, command, applier_of(catalog, name))
     if isinstance(changes, Refused):
         return {}
 

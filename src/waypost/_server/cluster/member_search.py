@@ -102,25 +102,25 @@ class MemberSearch:
         """
         members = self._engine.member_status.epoch.members
         is_due = all(peer.address != address for peer in members.values())
-        was_foreign = False
+        was_other_cluster = False
 
         while True:
             if is_due:
-                is_foreign = await self._look_for_member(address) == "foreign"
-                if is_foreign and not was_foreign:
+                is_other_cluster = await self._look_for_member(address) == "other cluster"
+                if is_other_cluster and not was_other_cluster:
                     log.warning(
                         "The node at %s is not part of the cluster in this node's data directory. "
                         "Correct --cluster or --join, or restore the cluster secret on the node "
                         "that has the wrong one.",
                         address,
                     )
-                was_foreign = is_foreign
+                was_other_cluster = is_other_cluster
 
             await wakeups().sleep(POLL_EVERY_S)
             is_connected = any(hello.address == address for hello in self._peers.present)
             is_due = bool(self._missing()) and not is_connected
 
-    async def _look_for_member(self, address: str) -> Literal["ours", "foreign", "unknown"]:
+    async def _look_for_member(self, address: str) -> Literal["ours", "other cluster", "unknown"]:
         """Record the missing member that is at an address, if there is one.
 
         Return whose cluster the node at the address belongs to. The result is "unknown" if the node
@@ -137,10 +137,10 @@ class MemberSearch:
         except (OSError, ValueError, WaypostError) as error:
             has_other_secret = isinstance(error, Invalid) and error.field == "secret"
             is_untrusted = isinstance(error, ssl.SSLCertVerificationError)
-            return "foreign" if has_other_secret or is_untrusted else "unknown"
+            return "other cluster" if has_other_secret or is_untrusted else "unknown"
 
         if response.cluster != me.cluster:
-            return "foreign" if response.cluster else "unknown"
+            return "other cluster" if response.cluster else "unknown"
 
         member = self._missing().get(response.nid)
         # A member without a recorded key is accepted with any key.

@@ -104,7 +104,7 @@ def test_declarations_count_toward_the_quota() -> None:
 def test_subjects_of_a_trust_rule_do_not_share_a_source() -> None:
     feed = Feed()
     feed.one(SetAccess(True, has_operators=True))
-    shop, ads = (declarations.applicant_of(feed.catalog, name) for name in ("shop@ci", "ads@ci"))
+    shop, ads = (declarations.applier_of(feed.catalog, name) for name in ("shop@ci", "ads@ci"))
     source = EntrySource("git", "", shop.identity)
 
     assert (shop.acts_for(source), ads.acts_for(source)) == (True, False)

@@ -3,9 +3,9 @@
 ``plan`` decides on the changes or refuses them, without modifying the catalog. ``apply`` carries a
 plan out, and ``waypost diff`` shows it.
 
-The *applicant* is the client that applies a configuration. An entry belongs to the source that has
-created it and to that source's applicant, which an ``EntrySource`` records with the namespace.
-Only they can change or prune it. An admin may act for any applicant, and take entries over. An
+The *applier* is the client that applies a configuration. An entry belongs to the source that has
+created it and to that source's applier, which an ``EntrySource`` records with the namespace.
+Only they can change or prune it. An admin may act for any applier, and take entries over. An
 entry that already has the wanted value keeps its source, so applying an export changes nothing.
 
 A plan gives each entry one action:
@@ -65,7 +65,7 @@ DECLARATIONS_MAX: Final = 4_096
 _GROWTH: Final = {"add": 1, "change": 0, "remove": -1}
 
 
-class Applicant(NamedTuple):
+class Applier(NamedTuple):
     identity: str  # The name under which the client is authenticated, or "" if it is anonymous.
     grants: Grants
 
@@ -86,7 +86,7 @@ class Applicant(NamedTuple):
         return source.name == command.source and self.acts_for(source)
 
     def may_take(self, source: EntrySource) -> bool:
-        """Return True if the applicant may take over the entries of a source.
+        """Return True if the applier may take over the entries of a source.
 
         An admin and the source's identity may. A source named "for NAME" also offers its entries to
         the identity NAME.
@@ -99,8 +99,8 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
     """Apply a configuration. The outcome is the number of entries that were written."""
     author = catalog.services.author
     sources = catalog.declarations.sources
-    applicant = applicant_of(catalog, author.name)
-    planned = plan(catalog, command, applicant)
+    applier = applier_of(catalog, author.name)
+    planned = plan(catalog, command, applier)
     if isinstance(planned, Refused):
         return planned
 
@@ -116,7 +116,7 @@ def apply(catalog: Catalog, command: Apply) -> Outcome:
         else:
             source = sources.get(key)
             if source is None or command.takes_over:
-                source = applicant.source_of(command)
+                source = applier.source_of(command)
                 sources[key] = source
             _store(catalog, change, entry, source)
         catalog.applied.configured.append((author, command.source, change, entry))
@@ -192,7 +192,7 @@ def _remove(catalog: Catalog, key: EntryKey) -> None:
             trust_rules.remove_rule(catalog, name)
 
 
-def applicant_of(catalog: Catalog, name: str) -> Applicant:
+def applier_of(catalog: Catalog, name: str) -> Applier:
     """Return the rights of an identity, or those of an anonymous client if the name is empty."""
     table = catalog.identities
     is_open = catalog.mode == "open"
@@ -205,7 +205,7 @@ def applicant_of(catalog: Catalog, name: str) -> Applicant:
         grants = Grants(admin=True)
     elif is_open or not name:
         grants = replace(grants, operate=(EVERYTHING,))
-    return Applicant(name, grants)
+    return Applier(name, grants)
 
 
 def stored_keys(catalog: Catalog) -> list[EntryKey]:
@@ -250,31 +250,31 @@ def stored_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
             return replace(rule.without_catalog_state, claims=tuple(sorted(set(rule.globs))))
 
 
-def plan(catalog: Catalog, command: Apply, applicant: Applicant) -> list[EntryChange] | Refused:
+def plan(catalog: Catalog, command: Apply, applier: Applier) -> list[EntryChange] | Refused:
     """Return the effect of a command on its entries and on the stale ones, or a refusal."""
     wanted = command.entries()
     changes = list[EntryChange]()
     for key, entry in wanted.items():
-        change = _plan_entry(catalog, command, applicant, key, entry)
+        change = _plan_entry(catalog, command, applier, key, entry)
         if isinstance(change, Refused):
             return change
         changes.append(change)
 
-    changes += _plan_stale(catalog, command, applicant, wanted)
+    changes += _plan_stale(catalog, command, applier, wanted)
 
     refused = _refusal_of_names(catalog, changes) or _refusal_of_result(catalog, command, changes)
     return refused or changes
 
 
 def _plan_entry(
-    catalog: Catalog, command: Apply, applicant: Applicant, key: EntryKey, entry: Entry
+    catalog: Catalog, command: Apply, applier: Applier, key: EntryKey, entry: Entry
 ) -> EntryChange | Refused:
-    if not may_declare(applicant.grants, key):
+    if not may_declare(applier.grants, key):
         return _refused(key, Refused(Denied.code, _needed_grant(key)))
 
     owner = catalog.declarations.sources.get(key)
     if command.takes_over and owner is not None:
-        refusal = _refusal_of_takeover(catalog, command, applicant, key, owner)
+        refusal = _refusal_of_takeover(catalog, command, applier, key, owner)
         if refusal is not None:
             return refusal
 
@@ -284,37 +284,37 @@ def _plan_entry(
 
     # A takeover rewrites the whole ``EntrySource``, so it has an effect even if only the namespace
     # or the identity differs. The change names the previous owner.
-    if is_unchanged and command.takes_over and owner != applicant.source_of(command):
+    if is_unchanged and command.takes_over and owner != applier.source_of(command):
         return EntryChange(*key, "take", owner)
 
     # Any other change names the owner only if that is someone else.
-    other_owner = owner if owner is not None and not applicant.owns(owner, command) else None
+    other_owner = owner if owner is not None and not applier.owns(owner, command) else None
     if is_unchanged:
         return EntryChange(*key, "keep", other_owner)
     if other_owner is not None and not command.takes_over:
-        return _refused(key, _conflict(command, other_owner, applicant))
+        return _refused(key, _conflict(command, other_owner, applier))
     return EntryChange(*key, "add" if before is None else "change", other_owner)
 
 
 def _refusal_of_takeover(
-    catalog: Catalog, command: Apply, applicant: Applicant, key: EntryKey, owner: EntrySource
+    catalog: Catalog, command: Apply, applier: Applier, key: EntryKey, owner: EntrySource
 ) -> Refused | None:
     """Return a refusal if a command must not take an entry over from its present owner."""
-    if not applicant.may_take(owner):
-        return _refused(key, _conflict(command, owner, applicant))
+    if not applier.may_take(owner):
+        return _refused(key, _conflict(command, owner, applier))
     if owner.name != command.source:
         return _refusal_of_deployed(catalog, key)
     return None
 
 
 def _plan_stale(
-    catalog: Catalog, command: Apply, applicant: Applicant, wanted: Container[EntryKey]
+    catalog: Catalog, command: Apply, applier: Applier, wanted: Container[EntryKey]
 ) -> Iterator[EntryChange]:
     """Yield the effect of a command on the entries that its source no longer has."""
     sources = catalog.declarations.sources
     of_source = [key for key, source in sources.items() if source.name == command.source]
     for key in sorted(of_source):
-        if key in wanted or not may_declare(applicant.grants, key):
+        if key in wanted or not may_declare(applier.grants, key):
             continue
 
         # One source can be applied to several namespaces. Its services, workers and jobs in another
@@ -325,7 +325,7 @@ def _plan_stale(
         if kind in NAMED_KINDS and not is_in_namespace:
             continue
 
-        is_own = is_in_namespace and applicant.acts_for(source)
+        is_own = is_in_namespace and applier.acts_for(source)
         action: EntryAction = "remove" if is_own and command.prunes else "stale"
         yield EntryChange(*key, action, None if is_own else source)
 
@@ -379,11 +379,11 @@ def _needed_grant(key: EntryKey) -> str:
     return f"The entry needs the grant 'operate' for {name!r}. Ask an admin for that grant."
 
 
-def _conflict(command: Apply, source: EntrySource, applicant: Applicant) -> Refused:
+def _conflict(command: Apply, source: EntrySource, applier: Applier) -> Refused:
     owner = f"the source {source.name!r}"
     if source.name == command.source:
         owner = f"the identity {source.identity!r}, which has applied a source of the same name"
-    fix = "pass --take-over" if applicant.may_take(source) else "ask its owner to hand it over"
+    fix = "pass --take-over" if applier.may_take(source) else "ask its owner to hand it over"
     return Refused(Rejected.code, f"The entry belongs to {owner}. Change it there, or {fix}.")
 
 

@@ -238,14 +238,14 @@ class OwnerTable:
         return None
 
 
-def _refusal(party: str, usage: str, field: str, limit: int) -> Refused:
+def _refusal(name: str, usage: str, field: str, limit: int) -> Refused:
     """Build the refusal for a tenant beyond its quota, or for a subject beyond its share."""
-    tenant = tenant_of(party)
+    tenant = tenant_of(name)
     reason = f"the limit is {limit}"
-    if tenant != party:
+    if tenant != name:
         reason = f"that exceeds its share of the {limit} that {describe(tenant)} may have"
     return Refused(
         Rejected.code,
-        f"{describe(party, 'The')} has {usage}, but {reason}. Remove some, or start the nodes "
+        f"{describe(name, 'The')} has {usage}, but {reason}. Remove some, or start the nodes "
         f"with --limit {field}=N.",
     )

@@ -33,8 +33,8 @@ from waypost._base.protocol.native.declarations import (
 from waypost._base.protocol.routing.rollouts import HOW_TO_REPORT
 from waypost._server.catalog.access.grants import viewed_namespace
 from waypost._server.catalog.configuration.declarations import (
-    Applicant,
-    applicant_of,
+    Applier,
+    applier_of,
     plan,
     stored_entry,
     stored_keys,
@@ -57,8 +57,8 @@ from waypost.model import ServiceName, namespace_of
 _WITH_MTLS: Final = DeclaredService(mtls="enforced")
 
 
-async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> ConfigurationResult:
-    """Return the stored entries that an applicant may read. The namespace "" selects all."""
+async def export(catalog: Catalog, applier: Applier, namespace: str) -> ConfigurationResult:
+    """Return the stored entries that an applier may read. The namespace "" selects all."""
     changes = list[EntryChange]()
     entries = dict[EntryKey, Entry]()
     async for key in cooperatively(stored_keys(catalog)):
@@ -70,7 +70,7 @@ async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> Conf
             # Applying the export with --prune would otherwise remove the entry.
             or (source is not None and source.namespace == namespace)
         )
-        if not is_selected or not applicant.may_read(key):
+        if not is_selected or not applier.may_read(key):
             continue
 
         # Export the ``mtls`` setting only for the services that enforce mutual TLS.
@@ -85,7 +85,7 @@ async def export(catalog: Catalog, applicant: Applicant, namespace: str) -> Conf
         async for name in cooperatively(list(catalog.enforced))
         if name not in catalog.declarations.services
         and namespace in ("", namespace_of(name))
-        and applicant.may_read(("services", name))
+        and applier.may_read(("services", name))
     ]
     return ConfigurationResult(changes, Apply(source="").with_entries(entries), warnings)
 
@@ -113,7 +113,7 @@ def _shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry
     return entry.without_secrets if isinstance(entry, DeclaredService) else entry
 
 
-def _may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entry | None) -> bool:
+def _may_review(catalog: Catalog, viewer: Applier, key: EntryKey, wanted: Entry | None) -> bool:
     """Return True if a viewer with a namespace may compare an entry with the stored one."""
     kind, _ = key
     if kind != "identities":
@@ -126,7 +126,7 @@ def _may_review(catalog: Catalog, viewer: Applicant, key: EntryKey, wanted: Entr
 def _with_visible_identities(
     result: ConfigurationResult, visible: VisibleIdentities
 ) -> ConfigurationResult:
-    """Hide the owners of entries, and the names in grants, that the applicant may not see."""
+    """Hide the owners of entries, and the names in grants, that the applier may not see."""
     changes = [
         change
         if change.owner is None or visible.shows(change.owner.identity)
@@ -149,9 +149,9 @@ def _evidence_warnings(
     ]
 
 
-def _prune_warnings(catalog: Catalog, configuration: Apply, applicant: Applicant) -> list[str]:
+def _prune_warnings(catalog: Catalog, configuration: Apply, applier: Applier) -> list[str]:
     """Warn if a prune leaves identities behind, because only an admin may remove them."""
-    if applicant.grants.admin or not configuration.prunes:
+    if applier.grants.admin or not configuration.prunes:
         return []
 
     warning = "An identity that is no longer in the files keeps its grants. Let an admin prune."
@@ -194,7 +194,7 @@ class _Plan(NamedTuple):
 class _WebhookOrigins:
     """Validates the webhook URLs of one request, and determines their origins.
 
-    The origin that is stored with a service is a marker for "anywhere" if the applicant may operate
+    The origin that is stored with a service is a marker for "anywhere" if the applier may operate
     all services, and otherwise "".
     """
 
@@ -253,63 +253,57 @@ class ConfigurationOperations:
         await self._node.barrier()
         if (principal := PRINCIPAL.get()) is not None:
             principal.refresh()
-        applicant = applicant_of(self._node.catalog, principal.identity.name if principal else "")
+        applier = applier_of(self._node.catalog, principal.identity.name if principal else "")
 
         if request.action == "export":
-            result = await export(self._node.catalog, applicant, request.configuration.namespace)
+            result = await export(self._node.catalog, applier, request.configuration.namespace)
         elif request.action == "diff":
-            result = await self._diff(request, applicant)
+            result = await self._diff(request, applier)
         else:
-            result = await self._apply(request, applicant)
+            result = await self._apply(request, applier)
         return _with_visible_identities(result, visible_identities(self._node))
 
-    async def _diff(
-        self, request: ConfigurationRequest, applicant: Applicant
-    ) -> ConfigurationResult:
+    async def _diff(self, request: ConfigurationRequest, applier: Applier) -> ConfigurationResult:
         """Return the changes that an apply would make, and the reason why it would be refused."""
-        if viewed_namespace(applicant.grants):
-            return await self._diff_in_namespace(request.configuration, applicant)
-        if applicant.grants.viewer:
+        if viewed_namespace(applier.grants):
+            return await self._diff_in_namespace(request.configuration, applier)
+        if applier.grants.viewer:
             # A viewer sees the changes that an admin would make. ``_checked`` is skipped,
             # because it would judge them by the viewer's own rights.
-            as_admin = Applicant(applicant.identity, Grants(admin=True))
+            as_admin = Applier(applier.identity, Grants(admin=True))
             command, changes, result = await self._plan(request.configuration, as_admin)
         else:
-            command, changes, result = await self._plan(request.configuration, applicant)
+            command, changes, result = await self._plan(request.configuration, applier)
             command = await self._checked(command, changes, requires_variables=False)
 
         refusal = "" if request.anyway else await self._refusal_of(command, changes)
         return replace(result, refusal=refusal) if refusal else result
 
     async def _diff_in_namespace(
-        self, configuration: Apply, applicant: Applicant
+        self, configuration: Apply, applier: Applier
     ) -> ConfigurationResult:
         """Return the changes that an admin would make in the namespace of a viewer.
 
         The result has no refusal, because that lists the clients of all namespaces.
         """
         catalog = self._node.catalog
-        as_admin = Applicant(applicant.identity, Grants(admin=True))
+        as_admin = Applier(applier.identity, Grants(admin=True))
         for (kind, written_name), written in configuration.entries().items():
             with _naming_entry((kind, written_name)):
                 name, entry = validate_entry(written_name, written)
-            if not _may_review(catalog, applicant, (kind, name), entry):
+            if not _may_review(catalog, applier, (kind, name), entry):
                 raise Denied(
                     f"{key_text((kind, name))}: The entry is outside the namespace "
-                    f"{applicant.grants.namespace!r}. Use a viewer without a namespace."
+                    f"{applier.grants.namespace!r}. Use a viewer without a namespace."
                 )
 
         command, changes, result = await self._plan(configuration, as_admin)
-        changes = [
-            change for change in changes if _may_review(catalog, applicant, change.key, None)
-        ]
+        changes = [change for change in changes if _may_review(catalog, applier, change.key, None)]
         return replace(_describe_changes(catalog, command, changes), warnings=result.warnings)
 
-    async def _apply(
-        self, request: ConfigurationRequest, applicant: Applicant
-    ) -> ConfigurationResult:
+    async def _apply(self, request: ConfigurationRequest, applier: Applier) -> ConfigurationResult:
         """Check the changes, and commit them if there are any."""
-        command, changes, result = await self._plan(request.configuration, applicant)
+        command, changes, result = await self._plan(request.configuration, applier)
         command = await self._checked(command, changes, requires_variables=True)
 
         refusal = "" if request.anyway else await self._refusal_of(command, changes)
@@ -320,16 +314,16 @@ class ConfigurationOperations:
             return result
         return await self._commit(command, changes, result)
 
-    async def _plan(self, configuration: Apply, applicant: Applicant) -> _Plan:
+    async def _plan(self, configuration: Apply, applier: Applier) -> _Plan:
         """Compare a configuration with the catalog, without changing anything."""
-        command = await self._build_command(configuration, applicant)
-        changes = plan(self._node.catalog, command, applicant)
+        command = await self._build_command(configuration, applier)
+        changes = plan(self._node.catalog, command, applier)
         if isinstance(changes, Refused):
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
 
         warnings = _evidence_warnings(command, self._callers_of)
-        warnings += _prune_warnings(self._node.catalog, configuration, applicant)
+        warnings += _prune_warnings(self._node.catalog, configuration, applier)
         result = replace(_describe_changes(self._node.catalog, command, changes), warnings=warnings)
         return _Plan(command, changes, result)
 
@@ -376,7 +370,7 @@ class ConfigurationOperations:
         wanted = (name for name, service in command.services.items() if service.mtls == "enforced")
         return [name for name in wanted if name not in self._node.catalog.enforced]
 
-    async def _build_command(self, configuration: Apply, applicant: Applicant) -> Apply:
+    async def _build_command(self, configuration: Apply, applier: Applier) -> Apply:
         """Return the command that applies a configuration.
 
         Each entry is validated and normalized, and missing webhook URLs are filled in.
@@ -390,22 +384,22 @@ class ConfigurationOperations:
                 if (kind, name) in entries:
                     raise Invalid("The entry appears twice. Remove one.", field="name")
                 # Stored URLs are secrets, so reusing them requires the right to read the entry.
-                if isinstance(entry, DeclaredService) and applicant.may_read((kind, name)):
+                if isinstance(entry, DeclaredService) and applier.may_read((kind, name)):
                     entry = self._with_stored_urls(name, entry)
 
-            if not self._is_skipped_for_pipeline((kind, name), entry, applicant):
+            if not self._is_skipped_for_pipeline((kind, name), entry, applier):
                 entries[kind, name] = entry
         return configuration.with_entries(entries)
 
-    def _is_skipped_for_pipeline(self, key: EntryKey, entry: Entry, applicant: Applicant) -> bool:
-        """Return True if an entry is an unchanged identity, and the applicant is a pipeline.
+    def _is_skipped_for_pipeline(self, key: EntryKey, entry: Entry, applier: Applier) -> bool:
+        """Return True if an entry is an unchanged identity, and the applier is a pipeline.
 
         A *pipeline* may operate services, but is not an admin. A file also declares the identities
         of its programs, which only an admin may do. Without the unchanged identities, a pipeline
         can apply the same file as an admin.
         """
         kind, _ = key
-        is_pipeline = applicant.grants.operate and not applicant.grants.admin
+        is_pipeline = applier.grants.operate and not applier.grants.admin
         if not is_pipeline or kind != "identities":
             return False
         return entry == _shown_entry(self._node.catalog, key, wanted=None)
@@ -414,7 +408,7 @@ class ConfigurationOperations:
         """Fill in the missing webhook URLs of a service from its stored declaration.
 
         A file can take a URL from an environment variable. If that variable is not set on the
-        applicant's machine, the URL that the same variable supplied earlier stays in use.
+        applier's machine, the URL that the same variable supplied earlier stays in use.
         """
         before = self._node.catalog.declarations.of(name)
         for field, variable in service.variables.items():

@@ -234,7 +234,7 @@ class ClientInfo(Holder):
             self._tracker.clients.remember(self)
 
         if self._units_usage is not None:
-            self._tracker.lapsed.add(self)
+            self._tracker.between_requests.add(self)
 
         self.principal = None
         self.is_counted = False
@@ -308,7 +308,7 @@ class ClientInfo(Holder):
         if self.principal is not None:
             return self.principal.usage
         # The units of a lapsed connection still count toward the principal of its previous request.
-        if self._units_usage is not None and self not in self._tracker.lapsed:
+        if self._units_usage is not None and self not in self._tracker.between_requests:
             return self._units_usage
         return self._tracker.accounts.usage_of_client(None, self.address)
 

@@ -112,7 +112,7 @@ class Holder(ABC):
         # The connection must stay lapsed until the move is done. If the move reaches a limit, the
         # old units of this connection are then released with those of the other lapsed ones. That
         # calls this method again with None, so ``_move_units`` finds no previous units to return.
-        self._holdings.lapsed.discard(self)
+        self._holdings.between_requests.discard(self)
 
     def _move_units(self, usage: Usage | None) -> None:
         """Take the units from ``usage``, then return the previous ones.
@@ -151,8 +151,8 @@ class Holder(ABC):
                 break
             except Overloaded:
                 holdings = self._holdings
-                if holdings.lapsed:
-                    holdings.release_lapsed()
+                if holdings.between_requests:
+                    holdings.release_between_requests()
                 elif not holdings.displace(self, usage.account, resource, count):
                     raise
 
@@ -311,8 +311,9 @@ class Holdings:
         # inner dict is an ordered set, with the oldest connection first.
         self.displaceable: dict[tuple[str, str], dict[Holder, None]] = {}
         # The connections whose units are still counted for a request that has ended.
-        # `ClientInfo.forget` adds them. Their next request or `release_lapsed` removes them.
-        self.lapsed: set[Holder] = set()
+        # `ClientInfo.forget` adds them. Their next request or `release_between_requests` removes
+        # them.
+        self.between_requests: set[Holder] = set()
         self._ledger = Ledger(clock)
 
     def tick(self, now_ns: int) -> None:
@@ -322,9 +323,9 @@ class Holdings:
             if not unread.total:
                 self.with_unread.remove(unread)
 
-    def release_lapsed(self) -> None:
+    def release_between_requests(self) -> None:
         """Stop counting the connections whose requests have ended."""
-        for holder in list(self.lapsed):
+        for holder in list(self.between_requests):
             holder.stop_counting()
 
     def connection_limits(self, protocol: str) -> list[tuple[str, int]]:

@@ -146,10 +146,8 @@ def limit_reached(
     else:
         problem = f"its limit of {limit} {resource} on this node"
 
-    party = describe(account if tenant_has_room else tenant, "The")
-    return Overloaded(
-        f"{party} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s
-    )
+    who = describe(account if tenant_has_room else tenant, "The")
+    return Overloaded(f"{who} has reached {problem}. Retry later, or {remedy}.", retry_after=wait_s)
 
 
 class WriteUsage:

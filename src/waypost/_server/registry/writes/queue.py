@@ -100,7 +100,7 @@ class WriteQueue:
         self._is_retry_due = False  # Whether a call of `_retry` is already scheduled.
 
         # Whether gathering begins after the next flush that empties the queue.
-        self._is_crowded = False
+        self._has_several_clients = False
 
         # Whether flushes are postponed so that more sessions can join the open batch.
         self._is_gathering = False
@@ -195,7 +195,7 @@ class WriteQueue:
         """
         pending_commands, _ = self.waiting()
         if pending_commands and session != self._latest_session:
-            self._is_crowded = True
+            self._has_several_clients = True
         self._latest_session = session
 
         previous = self._may_offers_wait
@@ -211,7 +211,7 @@ class WriteQueue:
             self._gathering_timer.cancel()
 
         self._is_gathering = True
-        self._is_crowded = False
+        self._has_several_clients = False
         self._gathering_timer = self._timers.call_later(GATHER_S, self._end_gathering)
 
     def _end_gathering(self) -> None:
@@ -254,7 +254,7 @@ class WriteQueue:
             batch_id, payload = self._replica.seal(stamp_ms, self._wall_ms())
             log.append(payload, batch_id)
 
-        if self._is_crowded:
+        if self._has_several_clients:
             has_queued_writes = self._replica.has_open_batch or self.forwarding.has_open
             if not has_queued_writes:
                 self._start_gathering()
