@@ -12,7 +12,7 @@ export const badge = (state, count = "") => h(`span.badge.${state}`, `${count} $
 export const stateOf = (instance) => (instance.suspect ? "suspect" : instance.health);
 /** Must match `is_pickable` in model/__init__.py. */
 export const isUsable = (instance) => ["passing", "warning"].includes(stateOf(instance)) && instance.weight !== 0;
-/** Describes the silence of a registered instance, and the reason for its health. */
+/** Describes why a registered instance is suspect, and the reason for its health. */
 export function reasonOf({ silence, heard_ms, why, weight }) {
   const cause = {
     session: t("connection lost or lease expired", "连接断开或租约过期"),
@@ -22,7 +22,7 @@ export function reasonOf({ silence, heard_ms, why, weight }) {
     restore: t("restored from a backup", "从备份恢复"),
   }[silence];
   const own = [
-    silence && t(`${cause}, silent since ${timeText(heard_ms)}`, `${cause}，自 ${timeText(heard_ms)} 起失联`),
+    silence && t(`${cause}, no contact since ${timeText(heard_ms)}`, `${cause}，自 ${timeText(heard_ms)} 起失联`),
     weight === 0 && t("gets no calls, because its weight is 0", "权重为 0，因此不接收调用"),
   ];
   return withOriginal(own.filter(Boolean).join(t("; ", "；")), why, "; ");

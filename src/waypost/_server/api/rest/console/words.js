@@ -64,7 +64,7 @@ const STATES = {
   healthy: "健康",
   crashing: "反复崩溃",
   unhealthy: "不健康",
-  silent: "失联",
+  silent: "疑似失联",
   scheduled: "已排期",
   done: "已完成",
 };
