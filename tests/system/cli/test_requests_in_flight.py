@@ -14,7 +14,7 @@ import pytest
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.waiting import poll_until
-from waypost._apps.supervisor.model_server import open_requests
+from waypost._apps.run.model_server import open_requests
 from waypost._client.lifecycle.connections import Connections, SocketStatistics
 from waypost._client.lifecycle.sockets import Listening
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.virtual.deployment import ClientCondition, Deployment, advance
 from tests.virtual.programs import Program
-from waypost._apps.supervisor.runs import Recorder
+from waypost._apps.run.runs import Recorder
 from waypost._base.protocol.native.applications import ApplicationRecord, RecordedProgram
 from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest

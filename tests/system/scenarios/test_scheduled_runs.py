@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from tests.virtual.deployment import Deployment, advance
-from waypost._apps.supervisor import dependencies
-from waypost._apps.supervisor.dependencies import QUORUM_S, SETTLE_S, WAIT_S, wait_for_services
+from waypost._apps.run import dependencies
+from waypost._apps.run.dependencies import QUORUM_S, SETTLE_S, WAIT_S, wait_for_services
 from waypost._base.protocol.access.identities import Grants
 
 pytestmark = pytest.mark.virtual_time

@@ -13,8 +13,8 @@ from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Node, Program
 from tests.virtual.world import inside
-from waypost._apps.supervisor import child, standing
-from waypost._apps.supervisor.standing import START_WAIT_S, StandingGuard, may_start
+from waypost._apps.run import child, standing
+from waypost._apps.run.standing import START_WAIT_S, StandingGuard, may_start
 from waypost._base.protocol.access.addresses import parse_addresses
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.access.identities import Grants, sha256_of

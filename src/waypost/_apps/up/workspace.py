@@ -18,7 +18,7 @@ from typing import NoReturn, Self
 from waypost._base.os.supervision import END_S_MAX
 
 if sys.platform == "win32":
-    lazy from waypost._apps.supervisor.windows import end_descendants_at_exit
+    lazy from waypost._apps.run.windows import end_descendants_at_exit
 
 
 class Workspace:

@@ -1,4 +1,4 @@
-"""The loop of the supervisor of ``waypost run``, once ``_apps.supervisor`` has started it.
+"""The loop of the supervisor of ``waypost run``, once ``_apps.run`` has started it.
 
 This file runs as a script in a new interpreter, which needs a quarter of the memory of the forked
 one. It must import nothing from Waypost. It also avoids ``contextlib``, ``enum`` and ``typing``.

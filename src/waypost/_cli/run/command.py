@@ -3,7 +3,7 @@
 Two hidden options are for the systemd units of a deployed application:
 
 - ``--confirmation`` names the file that a deploy writes when it accepts the program's version. See
-  ``waypost._apps.supervisor.standing``.
+  ``waypost._apps.run.standing``.
 - ``--one-off`` runs a command of ``waypost exec`` with the program's variables and upstreams.
 """
 
@@ -31,9 +31,9 @@ lazy from waypost._apps.file.files import read_program
 lazy from waypost._apps.file.local_programs import LocalProgram, on_this_machine, port_in_table
 lazy from waypost._apps.file.program_checks import value_as_code
 lazy from waypost._apps.file.programs import FileProgram
-lazy from waypost._apps.supervisor.runs import Recorder
-lazy from waypost._apps.supervisor.standing import may_start
-lazy from waypost._apps.supervisor.supervisor import check_in_child
+lazy from waypost._apps.run.runs import Recorder
+lazy from waypost._apps.run.standing import may_start
+lazy from waypost._apps.run.supervisor import check_in_child
 lazy from waypost._base.net.free_ports import free_ports
 lazy from waypost._cli.run.one_off import Surroundings, is_offered_by_replica, run_one_off
 lazy from waypost._client.settings.namespace import chosen_namespace

@@ -12,7 +12,7 @@ from waypost._apps.deploy.connection import Connection
 from waypost._apps.deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
 from waypost._apps.deploy.operate.one_off_process import OneOffProcess
 from waypost._apps.proxy.outbound.upstreams import Upstream
-from waypost._apps.supervisor.child import NOT_EXECUTABLE, NOT_FOUND
+from waypost._apps.run.child import NOT_EXECUTABLE, NOT_FOUND
 from waypost._base.os.executables import fault_of
 from waypost._cli import exits
 from waypost._cli.proxy import serving

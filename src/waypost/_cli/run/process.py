@@ -29,7 +29,7 @@ lazy import asyncio
 lazy from concurrent.futures import Future
 
 from waypost._apps.file.options import for_program_in_file, value_of
-from waypost._apps.supervisor.supervisor import check_in_child, die_of, fork_supervisor
+from waypost._apps.run.supervisor import check_in_child, die_of, fork_supervisor
 from waypost._cli.options import is_given
 from waypost._cli.proxy import access_log_variables, serving
 from waypost._cli.run.launch import (
@@ -47,7 +47,7 @@ from waypost._client.settings.variables import READY_PORT_VARIABLE
 from waypost.integrations._instrument.program import RUN_VARIABLE
 lazy from waypost._apps.file.local_programs import LocalProgram, port_in_table
 lazy from waypost._apps.file.schedules import AWAITED_VARIABLE
-lazy from waypost._apps.supervisor.child import (
+lazy from waypost._apps.run.child import (
     DESCENDANTS_S,
     Program,
     Start,
@@ -56,11 +56,11 @@ lazy from waypost._apps.supervisor.child import (
     report_failed_start,
     unguarded,
 )
-lazy from waypost._apps.supervisor.dependencies import wait_for_services
-lazy from waypost._apps.supervisor.mtls import ProtectedServer
-lazy from waypost._apps.supervisor.program_server import ProgramServer
-lazy from waypost._apps.supervisor.runs import Recorder, seconds_until_next_run
-lazy from waypost._apps.supervisor.standing import StandingGuard, lost_paths, send_failed_start
+lazy from waypost._apps.run.dependencies import wait_for_services
+lazy from waypost._apps.run.mtls import ProtectedServer
+lazy from waypost._apps.run.program_server import ProgramServer
+lazy from waypost._apps.run.runs import Recorder, seconds_until_next_run
+lazy from waypost._apps.run.standing import StandingGuard, lost_paths, send_failed_start
 lazy from waypost._base.protocol.native.standing import FailedStart
 lazy from waypost._cli.run.provider import RunCommand
 lazy from waypost._cli.stderr_log import log_events, log_warnings
@@ -145,7 +145,7 @@ def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int
     """Replace this process with the program. Return an exit code on Windows or after an error."""
     try:
         if sys.platform == "win32":
-            from waypost._apps.supervisor.windows import run_in_foreground
+            from waypost._apps.run.windows import run_in_foreground
 
             return run_in_foreground(command, env)
 
@@ -240,7 +240,7 @@ def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.s
         Windows cannot fork, so the program starts there only when that function is called.
     """
     if sys.platform == "win32":
-        from waypost._apps.supervisor.windows import start_program
+        from waypost._apps.run.windows import start_program
 
         # Daemons exist only on Unix, so the check is not used.
         return lambda _daemon_check: start_program(launch.command, launch.env, launch.directory)

@@ -14,9 +14,9 @@ import socket
 import click
 import msgspec
 
-from waypost._apps.supervisor import child
-from waypost._apps.supervisor.address_finder import accepts
-from waypost._apps.supervisor.program_server import ProgramServer
+from waypost._apps.run import child
+from waypost._apps.run.address_finder import accepts
+from waypost._apps.run.program_server import ProgramServer
 from waypost._base.net.host_port import join_host_port
 from waypost._base.os import signals
 from waypost._base.os.systemd import notify_systemd

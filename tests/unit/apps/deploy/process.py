@@ -1,6 +1,6 @@
 """A deployed program on a simulated machine, as ``waypost run`` supervises it.
 
-It follows ``waypost._apps.supervisor.standing``. It reads its real confirmation and token, and the
+It follows ``waypost._apps.run.standing``. It reads its real confirmation and token, and the
 real rules decide whether it may run, which nodes it knows, and whether it may register.
 """
 

@@ -29,7 +29,7 @@ from waypost._apps.deploy import manifests
 from waypost._apps.deploy.on_machine import digests, migration, neighbors
 from waypost._apps.deploy.shipping.receiver import Receiver
 from waypost._apps.deploy.state import MachineState
-from waypost._apps.supervisor import standing
+from waypost._apps.run import standing
 
 _RELEASES = "r1", "r2", "r3"
 _SHIPPED = "/var/lib/waypost-releases"

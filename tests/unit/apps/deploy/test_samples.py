@@ -25,7 +25,7 @@ from waypost._apps.deploy.shipping.receiver import Unfinished
 from waypost._apps.deploy.shipping.releases import Releases
 from waypost._apps.deploy.shipping.variables import Share, StoredShares
 from waypost._apps.deploy.state import FORMAT, MachineState, stored_programs
-from waypost._apps.supervisor import standing
+from waypost._apps.run import standing
 from waypost._base.protocol.native.applications import ApplicationRecord, supersession_of
 from waypost.errors import Rejected
 

@@ -27,7 +27,7 @@ from waypost._apps.deploy.on_machine import registry_client as entry_client
 from waypost._apps.deploy.on_machine.registry_client import DeployRegistry
 from waypost._apps.deploy.on_machine.survey import ReleaseFolder
 from waypost._apps.file.files import read_configuration
-from waypost._apps.supervisor.runs import Recorder
+from waypost._apps.run.runs import Recorder
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.health_checks import Check
 from waypost._base.protocol.native.commands import (

@@ -24,8 +24,8 @@ from waypost._apps.file.private_ports import is_private
 from waypost._apps.proxy.errors import LoopErrors
 from waypost._apps.proxy.inbound.program import LocalRoute, Probe, Program, find_route
 from waypost._apps.proxy.inbound.server import InboundProxy
-from waypost._apps.supervisor.address_finder import ports_text, program_addresses
-from waypost._apps.supervisor.program_server import ProgramServer
+from waypost._apps.run.address_finder import ports_text, program_addresses
+from waypost._apps.run.program_server import ProgramServer
 from waypost._base.net.backoff import Backoff
 from waypost._base.net.event_loop import new_event_loop
 from waypost._base.net.host_names import address_family, is_ip_address
@@ -48,7 +48,7 @@ from waypost._client.settings.arguments import InboundMeta
 from waypost._client.settings.options import connect_options
 from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import MTLS_KEY, Instance
-lazy from waypost._apps.supervisor.local_checks import LocalChecks
+lazy from waypost._apps.run.local_checks import LocalChecks
 
 _ANY_PORT: Final = 0  # Lets the system choose a free port.
 

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Container, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
-from waypost._apps.supervisor.supervisor import adopt_orphans, kill_children
+from waypost._apps.run.supervisor import adopt_orphans, kill_children
 from waypost._base.os import signals
 from waypost._base.os.executables import fault_of
 from waypost._base.os.systemd import notify_systemd

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from waypost._apps.supervisor import standing
+from waypost._apps.run import standing
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="The table has POSIX paths.")

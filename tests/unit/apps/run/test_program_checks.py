@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.check_targets import Target, ok, target
 from waypost._apps.file.options import instance_options
-from waypost._apps.supervisor.local_checks import LocalChecks
+from waypost._apps.run.local_checks import LocalChecks
 from waypost._client.probes.probe import Probes
 from waypost._client.probes.probe_result import ProbeResult
 from waypost._client.provider.check import Check, complete_checks

@@ -11,7 +11,7 @@ from functools import partial
 from time import monotonic
 from typing import Final, NamedTuple
 
-from waypost._apps.supervisor.address_finder import (
+from waypost._apps.run.address_finder import (
     GUESS_S,
     PROBE_S,
     AddressFinder,
@@ -32,7 +32,7 @@ from waypost._client.lifecycle.settings import STARTING, WARN_S, InstanceSetting
 from waypost._client.lifecycle.sockets import Listening
 from waypost._client.provider.registration import Registration
 from waypost.errors import WaypostError
-lazy from waypost._apps.supervisor.model_server import ModelServer
+lazy from waypost._apps.run.model_server import ModelServer
 
 # The pauses between the scans of a running program. They grow, as each reads all processes.
 _SCANS: Final = Backoff(base_ms=2_000, cap_ms=60_000)

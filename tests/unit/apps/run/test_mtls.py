@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from waypost._apps.supervisor import mtls
+from waypost._apps.run import mtls
 from waypost._client.lifecycle.settings import InstanceSettings
 from waypost._client.lifecycle.sockets import Listening
 

@@ -31,7 +31,7 @@ from typing import Final, Self
 
 import msgspec
 
-from waypost._apps.supervisor.child import Program, Stop
+from waypost._apps.run.child import Program, Stop
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.net.host_names import server_names
 from waypost._base.net.host_port import join_host_port

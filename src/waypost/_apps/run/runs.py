@@ -24,7 +24,7 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._apps.file.options import TIMED_OUT, OptionValues, timeout_failure, value_of
-from waypost._apps.supervisor.child import (
+from waypost._apps.run.child import (
     NOT_EXECUTABLE,
     NOT_FOUND,
     Guard,
@@ -35,7 +35,7 @@ from waypost._apps.supervisor.child import (
     shell_exit_code,
     status_text,
 )
-from waypost._apps.supervisor.standing import confirmed_host
+from waypost._apps.run.standing import confirmed_host
 from waypost._base.net.silence import silence_timeout
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT
