@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from waypost._cli import stderr_log
+from waypost._base.os import stderr_log
 
 
 def test_repeated_traceback_is_logged_once_per_interval(monkeypatch: pytest.MonkeyPatch) -> None:

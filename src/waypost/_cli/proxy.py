@@ -23,11 +23,11 @@ from waypost._client.settings.variables import (
     NAMESPACE_VARIABLE,
     NO_NAMESPACE,
 )
+lazy from waypost._apps.client_log import log_events, log_warnings
 lazy from waypost._apps.proxy.server import Proxy
 lazy from waypost._base.os import signals
 lazy from waypost._base.os.systemd import notify_systemd
 lazy from waypost._cli.output import print_event
-lazy from waypost._cli.stderr_log import log_events, log_warnings
 lazy from waypost._client.calls import access_log
 lazy from waypost._client.calls.balancer import Balancer
 lazy from waypost._client.calls.router import close_shared_clients

@@ -18,12 +18,12 @@ from waypost._apps.gateway_log.access_log import AGE_S_MAX, LogCounts
 from waypost._apps.gateway_log.line_reader import LineReader
 from waypost._base.os.log_limit import LogLimit
 from waypost._base.os.signals import STOP, on_signals
+from waypost._base.os.stderr_log import OneLine, Unhindered, write_now
 from waypost._base.protocol.reports.attempts import ReportReceipt
 from waypost._base.protocol.reports.traffic import CONSUMER_CHARS_MAX, REPORT_S
 from waypost._cli import output
 from waypost._cli.client_commands import run
 from waypost._cli.options import json_option, namespace_option, server_option
-from waypost._cli.stderr_log import OneLine, Unhindered, write_now
 from waypost._client.core import ClientCore
 from waypost._client.registry import core_of
 from waypost.errors import Denied, WaypostError, redacted, with_cause

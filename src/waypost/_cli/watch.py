@@ -15,12 +15,12 @@ from typing import Final
 import click
 
 import waypost
+from waypost._apps.client_log import log_events, log_warnings
 from waypost._base.net.host_port import join_host_port
 from waypost._base.protocol.json_views import instance_view
 from waypost._cli import exits, output
 from waypost._cli.client_commands import is_listed, run
 from waypost._cli.options import json_option, namespace_option, server_option
-from waypost._cli.stderr_log import log_events, log_warnings
 from waypost.model import WatchEvent
 
 _MARKS: Final = {

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from tests.support.processes import Capture, Cli
 from tests.support.scripted_node import Peer, Responder, scripted
+from waypost._base.os.stderr_log import OneLine
 from waypost._base.os.terminal import visible, warn
 from waypost._base.protocol.health_checks import Check, CheckState
 from waypost._base.protocol.native import admin_wire, provider_wire, wire
@@ -26,7 +27,6 @@ from waypost._base.protocol.native.programs import ProgramList
 from waypost._base.protocol.problems import NodeProblem
 from waypost._cli import output
 from waypost._cli.output import echo
-from waypost._cli.stderr_log import OneLine
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peer_frames import BOOTSTRAP, PEER_VERSION, BootstrapRequest
 from waypost.model import Instance, Record

@@ -17,13 +17,13 @@ from tests.support.nodes import LocalServer
 from tests.support.paths import ROOT
 from tests.support.secured import connection_string_for
 from waypost._base.os.concealed import conceal, reveal
+from waypost._base.os.stderr_log import OneLine
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.connection_string import parse_connection_string, without_token
 from waypost._base.protocol.access.credentials import without_misplaced_secret
 from waypost._base.protocol.access.identities import token_of
 from waypost._base.protocol.native.wire import LoginToken
 from waypost._cli.main import run
-from waypost._cli.stderr_log import OneLine
 from waypost._client.link.connection import ClientOrigin, open_connection
 from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options

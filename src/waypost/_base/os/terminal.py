@@ -3,7 +3,7 @@ r"""Safe printing of untrusted text to terminals and logs.
 Names, tags, errors and check output can come from any client of the registry. Characters that could
 move the cursor, change colors, start a new line or reverse the text direction (see
 https://trojansource.codes) are replaced with Python escapes such as ``\\x1b``. All messages must go
-through ``warn`` or ``_cli/output.py``, and all node logs through ``_cli/stderr_log.py``.
+through ``warn`` or ``_cli/output.py``, and all node logs through ``_base/os/stderr_log.py``.
 """
 
 import contextlib

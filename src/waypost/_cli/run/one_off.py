@@ -8,6 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from waypost._apps.client_log import log_warnings
 from waypost._apps.deploy.connection import Connection
 from waypost._apps.deploy.operate.channel import Channel, Exit, Failure, Output, Ready, Start
 from waypost._apps.deploy.operate.one_off_process import OneOffProcess
@@ -16,7 +17,6 @@ from waypost._apps.run.child import NOT_EXECUTABLE, NOT_FOUND
 from waypost._base.os.executables import fault_of
 from waypost._cli import exits
 from waypost._cli.proxy import serving
-from waypost._cli.stderr_log import log_warnings
 from waypost._client.lifecycle.sockets import loopback_users
 from waypost.errors import Rejected, WaypostError
 

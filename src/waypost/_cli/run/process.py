@@ -45,6 +45,7 @@ from waypost._client.lifecycle.sockets import open_ready_port
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import READY_PORT_VARIABLE
 from waypost.integrations._instrument.program import RUN_VARIABLE
+lazy from waypost._apps.client_log import log_events, log_warnings
 lazy from waypost._apps.file.local_programs import LocalProgram, port_in_table
 lazy from waypost._apps.file.schedules import AWAITED_VARIABLE
 lazy from waypost._apps.run.child import (
@@ -63,7 +64,6 @@ lazy from waypost._apps.run.runs import Recorder, seconds_until_next_run
 lazy from waypost._apps.run.standing import StandingGuard, lost_paths, send_failed_start
 lazy from waypost._base.protocol.native.standing import FailedStart
 lazy from waypost._cli.run.provider import RunCommand
-lazy from waypost._cli.stderr_log import log_events, log_warnings
 lazy from waypost._client.lifecycle.claim import Claim
 
 # The ended program, the error that kept it from starting, or an exit code to use instead.

@@ -14,6 +14,7 @@ import socket
 import click
 import msgspec
 
+from waypost._apps.client_log import log_events
 from waypost._apps.run import child
 from waypost._apps.run.address_finder import accepts
 from waypost._apps.run.program_server import ProgramServer
@@ -24,7 +25,6 @@ from waypost._base.os.terminal import visible, warn
 from waypost._base.protocol.native.provider_wire import Drained
 from waypost._cli import exits, output
 from waypost._cli.options import is_json_chosen
-from waypost._cli.stderr_log import log_events
 from waypost._client.lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Lifecycle
 from waypost._client.lifecycle.server import Events, Server, announcement
 from waypost._client.lifecycle.settings import LOOK_S, WARN_S, InstanceSettings

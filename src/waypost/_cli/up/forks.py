@@ -29,7 +29,7 @@ from waypost._cli.main import main
 SHARED_MODULES: Final = (
     "waypost._apps.file.environments",
     "waypost._client.calls.balancer",
-    "waypost._cli.stderr_log",
+    "waypost._apps.client_log",
     "waypost._apps.run.child",
     "waypost._cli.run.command",
     "waypost._apps.run.mtls",

@@ -17,6 +17,7 @@ import click
 from waypost._base.net.event_loop import new_event_loop
 from waypost._base.os import signals
 from waypost._base.os.open_files import raise_files_max
+from waypost._base.os.stderr_log import log_to_stderr
 from waypost._base.os.systemd import notify_systemd
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.connection_string import parse_connection_string
@@ -25,7 +26,6 @@ from waypost._cli.option_rules import Needs, with_rules
 from waypost._cli.options import PORT, address_option
 from waypost._cli.port_holder import listen_problem
 from waypost._cli.secret_output import warn_if_exposed
-from waypost._cli.stderr_log import log_to_stderr
 from waypost._compat.agent.app import Agent, AgentConfig
 from waypost._server.transport.allowed_addresses import Network
 

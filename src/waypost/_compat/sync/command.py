@@ -16,7 +16,7 @@ from waypost._cli import exits
 from waypost._cli.option_rules import Excludes, with_rules
 from waypost._cli.options import Word, duration, json_option
 from waypost._cli.output import is_for_people, print_json, print_list
-lazy from waypost._cli.stderr_log import log_to_stderr
+lazy from waypost._base.os.stderr_log import log_to_stderr
 lazy from waypost._compat.sync.backend import Backend, open_backend
 lazy from waypost._compat.sync.entries import SyncStep, address_of
 lazy from waypost._compat.sync.location import parse_location

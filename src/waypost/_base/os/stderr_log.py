@@ -10,16 +10,13 @@ import logging
 import os
 import select
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from traceback import walk_tb
 from typing import Final
 
 from waypost._base.os.log_limit import LogLimit
 from waypost._base.os.terminal import is_writable, visible
-from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 from waypost.errors import redacted
-lazy from waypost._client.calls import access_log
 
 _STDERR: Final = 2
 
@@ -109,28 +106,3 @@ def log_to_stderr(*, verbose: bool, quiet: bool = False) -> None:
     else:
         level = logging.WARNING
     logging.getLogger("waypost").setLevel(level)
-
-
-def log_warnings(reworded: Callable[[str], str] = str) -> None:
-    """Send the client library's warnings to stderr, each as ``reworded`` returns it."""
-
-    def reword(record: logging.LogRecord) -> bool:
-        if record.levelno >= logging.WARNING:
-            record.msg = reworded(record.getMessage())
-            record.args = None
-        return True
-
-    has_access_log = bool(os.environ.get(ACCESS_LOG_VARIABLE))
-    if has_access_log:
-        access_log.read_variable()  # 'waypost up' imports the module before it forks a replica.
-
-    # The access log can fill a pipe, which must not block the proxy's thread at its next warning.
-    handler = Unhindered() if has_access_log else logging.StreamHandler()
-    handler.setFormatter(OneLine("waypost: %(message)s"))
-    handler.addFilter(reword)
-    logging.getLogger("waypost").addHandler(handler)
-
-
-def log_events() -> None:
-    """Enable logging of informational events, such as disconnects and reconnects."""
-    logging.getLogger("waypost").setLevel(logging.INFO)
