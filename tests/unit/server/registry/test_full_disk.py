@@ -4,6 +4,7 @@ import asyncio
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,9 +12,19 @@ import waypost
 from tests.support.clusters import Cluster
 from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server
-from waypost._base.protocol.native.commands import Attach, Command, Expire, Register, SetHealth
+from waypost._base.protocol.native.commands import (
+    Attach,
+    Command,
+    Expire,
+    Register,
+    ReportCheck,
+    SetHealth,
+    encode_part,
+)
+from waypost._server.catalog.state import Catalog
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.writes.full_disk import Reserve
+from waypost._server.registry.writes.replica import Replica
 from waypost.errors import ReadOnly
 from waypost.model import Instance, is_resolvable
 
@@ -112,6 +123,21 @@ async def test_crash_loop_never_empties_a_service() -> None:
             if session := server.node.catalog.sessions.find(name):
                 await write(Expire(name, session.attachment))
         assert server.node.catalog.sessions.find("149") is None
+
+
+def test_flapping_check_does_not_stop_registrations() -> None:
+    reserve = Reserve(lambda size: size < 100_000)
+
+    def is_accepted(command: Command, protocol: str = "") -> bool:
+        replica = Replica(Catalog())
+        replica.offer(encode_part([command]), [command], Mock(), 1, protocol=protocol)
+        reserve.ration_open_batch(replica)
+        return replica.has_open_batch
+
+    results = [ReportCheck("orders", "i", "", "disk", status) for status in ("warning", "passing")]
+    assert not all(map(is_accepted, results * 50))
+
+    assert is_accepted(Register(Instance("billing", "b", HOST, 80)), "native")
 
 
 async def test_drained_instance_leaves_after_removals_have_stopped() -> None:

@@ -1,22 +1,23 @@
 """Ration the last free space of the log while the leader's disk is full.
 
 A disk counts as full when the next log segment cannot be allocated. At that point, up to half of
-the current segment is still free. This space is the *disk reserve*. A write may use it if it passes
+the current segment is still free, and serves as a reserve. A write may use the reserve if it passes
 three tests:
 
-1. The write is *essential*: it keeps the registered instances or the access to them accurate.
-2. If it is a *removal*, which may stop an instance from receiving calls, ``free >= 8 * spent + 256
-   KiB`` must hold. Otherwise, the space could run out in the middle of a provider's restart, after
-   the old instance was removed and before the new one is registered.
-3. ``free >= 2 * spent`` must hold, where ``spent`` includes the write itself.
+1. The write keeps the registered instances or the access to them accurate.
+2. If it may stop an instance from receiving calls, ``free >= 8 * spent + 256 KiB`` must hold.
+   Otherwise, the space could run out in the middle of a provider's restart, after the old instance
+   was removed and before the new one is registered.
+3. ``free >= 2 * spent`` must hold, where ``spent`` includes the write itself. Otherwise, one sender
+   could use up the reserve, and nobody else could register or log in.
 
 ``free`` is what is left of the reserve, and ``spent`` is what the sender has used since the disk
-became full. For example, take a reserve of 9 MiB and a single sender. Its removals stop just before
-it has spent 1 MiB (8 MiB are free), and its other writes stop at 3 MiB (6 MiB are free).
+became full. For example, take a reserve of 9 MiB and a single sender. It can remove instances until
+it has spent almost 1 MiB (8 MiB are free), and its other writes stop at 3 MiB (6 MiB are free).
 
-Spending is counted in *budgets*. Each write is charged to a budget of its sender's identity, and to
-one of its tenant. ``spent`` is the sum of the two, so an identity that has spent a lot is stopped
-before the others in its tenant. An identity that is its own tenant is charged only once.
+``spent`` is the sum of what the sender's identity and its tenant have used. One workload that keeps
+restarting is therefore stopped before the others that log in through the same trust rule. An
+identity that is its own tenant is charged only once.
 
 The accepted writes go through the log as usual, so every API and watch sees them.
 """
@@ -47,8 +48,8 @@ _REMOVING: Final = (
     commands.Suspect,
     commands.Sweep,
 )
-# The commands that may use the reserve.
-_ESSENTIAL: Final = (
+# The commands that keep the registered instances or the access to them accurate.
+_ALLOWED: Final = (
     *_REMOVING,
     commands.ActFor,
     commands.AllOrNothing,
@@ -74,7 +75,7 @@ _ESSENTIAL: Final = (
     commands.SetHealth,
 )
 # The commands with which a node removes what has expired.
-EVICTING: Final = (
+_EVICTING: Final = (
     commands.Expire,
     commands.ExpireCredentials,
     commands.ReapCheck,
@@ -89,29 +90,29 @@ _USABLE: Final = ("passing", "warning")
 # of its sync each fill up a sector of 512 bytes.
 ENTRY_BYTES: Final = 1_536
 
-WRITE_BYTES: Final = 32  # The space for the sequence number and the headers of one write.
+_WRITE_BYTES: Final = 32  # The space for the sequence number and the headers of one write.
 
 # A write requires `free >= 2 * spent`, so one tenant cannot use up the space of the others.
 _WRITE_FACTOR: Final = 2
 
-# A removal requires `free >= 8 * spent`, so removals stop well before registrations do.
-_REMOVAL_FACTOR: Final = 8
+# Removing an instance requires `free >= 8 * spent`, so it stops well before registering one does.
+_REREGISTRATION_FACTOR: Final = 8
 
-# The space that removals always leave, because a new leader does not know the earlier spending. A
-# tenant's part of it is enough for about 50 writes.
+# The space that removing an instance always leaves, because a new leader does not know the earlier
+# spending. A tenant's part of it is enough for about 50 writes.
 _REREGISTRATION_BYTES: Final = 256 << 10
 
 
-def is_essential(command: commands.Command) -> bool:
+def _may_use_reserve(command: commands.Command) -> bool:
     """Return True if a command may use the reserve. A transaction may if it touches no keys."""
     if isinstance(command, commands.Transact):
         return not any(
             isinstance(operation, commands.KeyOperation) for operation in command.operations
         )
-    return isinstance(command, _ESSENTIAL)
+    return isinstance(command, _ALLOWED)
 
 
-def is_removal(write: Sequence[commands.Command], catalog: Catalog) -> bool:
+def _ends_use_without_replacement(write: Sequence[commands.Command], catalog: Catalog) -> bool:
     """Return True if a write may end the use of an instance without registering a replacement."""
     registered_services: set[str] = set()
     plain_commands: list[commands.Command] = []  # Each RegisterChecked becomes its Register.
@@ -133,8 +134,8 @@ def _ends_use(command: commands.Command | commands.Operation, catalog: Catalog) 
     match command:
         case commands.Register(instance, health=health) if health not in _USABLE:
             return _is_usable(instance.service, instance.id, catalog)
-        # Deregistering a drained instance is no removal, so it is accepted for longer. If it were
-        # refused, the instance's next registration would stay drained.
+        # A drained instance gets no calls, so its deregistration is accepted for longer. If it
+        # were refused, the instance's next registration would stay drained.
         case commands.Deregister():
             return _is_usable(command.service, command.id, catalog)
         case commands.Detach() | commands.Expire():
@@ -161,7 +162,7 @@ def _is_usable(name: str, instance_id: str, catalog: Catalog) -> bool:
     return record is not None and is_resolvable(record)
 
 
-def identity_behind(command: commands.Command | None, catalog: Catalog) -> str:
+def _identity_behind(command: commands.Command | None, catalog: Catalog) -> str:
     """Return the identity that a write is charged to, or "" if there is none.
 
     ``command`` is the write's first command. It names the sender of a client's write. For a node's
@@ -192,7 +193,7 @@ class _Write(NamedTuple):
     def size(self) -> int:
         """The number of bytes that the write adds to a log entry."""
         client = self.origin.client if self.origin else ""
-        return len(self.encoded) + len(self.protocol) + len(client) + WRITE_BYTES
+        return len(self.encoded) + len(self.protocol) + len(client) + _WRITE_BYTES
 
     @property
     def is_from_client(self) -> bool:
@@ -203,10 +204,10 @@ class _Write(NamedTuple):
 
 
 class _Budget(NamedTuple):
-    """The key under which spending is counted.
+    """The key under which the spending of an identity or a tenant is counted.
 
-    Each party has two budgets: one for the writes that its clients send, and one for the writes
-    that nodes make about its sessions and health checks.
+    The writes that nodes make about its sessions and health checks are counted apart from those of
+    its clients. Otherwise, a check that keeps changing would stop its owner from registering.
     """
 
     party: str
@@ -256,7 +257,7 @@ class Reserve:
         """Yield the writes that may use the reserve, and fail the others."""
         writes = [_Write(*item) for item in batch.items]
         allowed = [
-            self._admit(write, catalog, is_carried_over=number < batch.admitted)
+            self._admit(write, catalog, was_admitted=number < batch.admitted)
             for number, write in enumerate(writes)
         ]
 
@@ -277,26 +278,26 @@ class Reserve:
                 error = refusal(None, is_writable=False, is_in_doubt=False)
                 write.receiver.failed(write.request_id, error)
 
-    def _admit(self, write: _Write, catalog: Catalog, *, is_carried_over: bool) -> bool:
+    def _admit(self, write: _Write, catalog: Catalog, *, was_admitted: bool) -> bool:
         """Charge a write to its budgets and return True, unless the write is not allowed.
 
-        A write is *carried over* if it was accepted for the previous log entry but did not fit into
-        it. Such a write has already passed the tests on its sender's spending.
+        ``was_admitted`` is True if the write was accepted for the previous log entry but did not
+        fit into it. Such a write has already passed the tests on its sender's spending.
         """
-        if not all(map(is_essential, write.commands)):
+        if not all(map(_may_use_reserve, write.commands)):
             return False
 
         first = write.commands[0] if write.commands else None
-        identity = identity_behind(first, catalog)
-        may_remove = is_carried_over or self._has_room_to_reregister(identity)
-        if not may_remove and is_removal(write.commands, catalog):
+        identity = _identity_behind(first, catalog)
+        may_remove = was_admitted or self._has_room_to_reregister(identity)
+        if not may_remove and _ends_use_without_replacement(write.commands, catalog):
             return False
-        if not identity and isinstance(first, EVICTING):
+        if not identity and isinstance(first, _EVICTING):
             return True  # The node removes something without an owner, so no budget applies.
 
         budgets = _budgets_of(identity, is_from_client=write.is_from_client)
-        if is_carried_over:
-            return self._charge_carried_over(budgets, write.size)
+        if was_admitted:
+            return self._charge_again(budgets, write.size)
         return self._charge_new(budgets, write.size)
 
     def _charge_new(self, budgets: set[_Budget], size: int) -> bool:
@@ -310,7 +311,7 @@ class Reserve:
             self._spend(budget, cost)
         return True
 
-    def _charge_carried_over(self, budgets: set[_Budget], size: int) -> bool:
+    def _charge_again(self, budgets: set[_Budget], size: int) -> bool:
         """Charge only the new entry's overhead, because the write's own size is already paid.
 
         Return False if other writes have used up the space since the write was accepted.
@@ -339,4 +340,4 @@ class Reserve:
         by_clients = self._total_spent(_budgets_of(identity, is_from_client=True))
         by_nodes = self._total_spent(_budgets_of(identity, is_from_client=False))
         spent = max(by_clients, by_nodes)
-        return self._has_room(_REMOVAL_FACTOR * spent + _REREGISTRATION_BYTES)
+        return self._has_room(_REREGISTRATION_FACTOR * spent + _REREGISTRATION_BYTES)
