@@ -1,8 +1,8 @@
 """Find the services whose calls fail, from the calls that consumers and providers report.
 
 A retry that succeeds is no failure. Each calling identity is judged alone, so that the successes of
-one never hide the failures of another. A service is *failing* if the calls of any identity fail.
-Only a service that has existed can be failing, because any client can invent a name.
+one never hide the failures of another. A service is listed if the calls of any identity fail.
+Only a service that has existed can be listed, because any client can invent a name.
 
 Each report leads to a new judgment of its identity:
 
@@ -34,7 +34,7 @@ from waypost._base.protocol.reports.failures import (
 )
 from waypost._base.protocol.reports.traffic import REPORT_S, CallCounts
 from waypost._server.features.traffic.store import ROWS_MAX
-from waypost._server.features.traffic.window import Unreported
+from waypost._server.features.traffic.window import ProviderOnlyErrors
 from waypost._server.registry.consumers import CALLED_S
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
@@ -128,12 +128,9 @@ class CallHealth:
         self,
         now_s: float,
         exists: Callable[[ServiceName], bool],
-        unreported: Mapping[ServiceName, Unreported] = {},
+        provider_only_errors: Mapping[ServiceName, ProviderOnlyErrors] = {},
     ) -> Steps[None]:
-        """Update ``failing`` and ``unrouted``, and forget the identities that no longer call.
-
-        ``unreported`` has the errors of each service that only its providers report.
-        """
+        """Update ``failing`` and ``unrouted``, and forget the identities that no longer call."""
         failing = dict[ServiceName, str]()
         unrouted = list[tuple[ServiceName, str]]()
         for service, callers in list(self._callers.items()):
@@ -157,7 +154,7 @@ class CallHealth:
                 del self._callers[service]
                 self._known.discard(service)
 
-        for service, (errors, served) in unreported.items():
+        for service, (errors, served) in provider_only_errors.items():
             if level_of(round(errors), served) == "failing":
                 failing.setdefault(service, PROVIDERS)
             yield

@@ -217,7 +217,9 @@ class Traffic:
     def judge_calls(self, exists: Callable[[ServiceName], bool]) -> Steps[None]:
         """Bring ``call_health`` and ``instance_calls`` up to date."""
         yield from self.instance_calls.expire(self._clock.now_s())
-        yield from self.call_health.judge(self._clock.now_s(), exists, self.store.unreported)
+        yield from self.call_health.judge(
+            self._clock.now_s(), exists, self.store.provider_only_errors
+        )
         yield from self._routes.expire(self._clock.now_s())
         yield from self.last_calls.expire()
 

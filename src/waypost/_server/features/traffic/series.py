@@ -25,24 +25,24 @@ class Series:
     A node has thousands of series, so the points are packed into one array of floats.
     """
 
-    __slots__ = ("_end", "_points", "account", "last", "local_counters")
+    __slots__ = ("_end", "_points", "account", "counters", "last")
 
     def __init__(self, account: str, slot: int) -> None:
         self.account = account  # The identity whose quota of series includes this one.
         self.last = slot  # The latest slot with a report, which may still be open.
 
-        # Running totals of the attempts that this node's own clients have reported, by kind.
-        self.local_counters: dict[TrafficSource, Sums] = {}
+        # For the metrics, the attempts that this node's own clients have reported, by kind.
+        self.counters: dict[TrafficSource, Sums] = {}
 
         # The points of consecutive slots, oldest first, with `_FIELDS` numbers each.
         self._points = array("f")
         self._end = 0  # The slot that follows the last one in `_points`.
 
     def counter(self, reporter_kind: TrafficSource) -> Sums:
-        """Return an entry of ``local_counters``, and create it if it is missing."""
-        if reporter_kind not in self.local_counters:
-            self.local_counters[reporter_kind] = Sums(is_counter=True)
-        return self.local_counters[reporter_kind]
+        """Return an entry of ``counters``, and create it if it is missing."""
+        if reporter_kind not in self.counters:
+            self.counters[reporter_kind] = Sums(is_counter=True)
+        return self.counters[reporter_kind]
 
     def append(self, slot: int, sums: Sums) -> None:
         """Add a slot's point after empty ones for any skipped slots, and keep the last hour."""

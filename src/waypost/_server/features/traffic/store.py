@@ -5,10 +5,10 @@ therefore depend neither on the time at which a consumer reports, nor on the tim
 read. Closing a slot appends a point to the ``Series`` of the service and of each version. The slots
 of the window keep their detailed sums, from which the current figures are computed.
 
-Each series also has *local counters*, which are running totals for the node's metrics. They count
-only the reports of this node's own clients, so that the metrics of all nodes can be added up. A
-consumer's report is counted when it arrives. A provider may report the same calls, so its report is
-counted later, and only as far as no consumer accounts for it (see ``count_excess``).
+Each series also has the counters for the node's metrics. They count only the reports of this node's
+own clients, so that the metrics of all nodes can be added up. A consumer's report is counted when
+it arrives. A provider may report the same calls, so its report is counted later, and only as far as
+no consumer accounts for it (see ``count_provider_only``).
 
 Alerts depend on these figures, so a new series or sum is refused if its reporter's tenant has used
 its share of the memory. The results are then marked as partial.
@@ -34,11 +34,11 @@ from waypost._server.features.traffic.slots import (
 )
 from waypost._server.features.traffic.sums import Sums, total_of
 from waypost._server.features.traffic.window import (
-    Unreported,
+    ProviderOnlyErrors,
     Window,
-    count_excess,
+    count_provider_only,
     merged_by_version,
-    unreported_errors,
+    provider_only_errors,
 )
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
@@ -51,8 +51,8 @@ SPARKLINE_SLOTS: Final = 30  # The length of the series in a summary, which is f
 SERIES_MAX: Final = 20_000
 
 # The ratio of free to used quota below which an identity's idle series expire early, to make room
-# for new ones. For example, an identity with 100 series is crowded if it may create fewer than 10
-# more. Its series then expire after one idle window (30 s) instead of an idle hour.
+# for new ones. For example, if an identity has 100 series and may create fewer than 10 more, they
+# expire after one idle window (30 s) instead of an idle hour.
 _CROWDED_BELOW: Final = 0.1
 
 # The maximum number of versions per service, which allows a deployment every four minutes.
@@ -110,7 +110,7 @@ class TrafficStore:
         # The latest slot in which a series or a report was refused. At first, it is long past.
         self.dropped_at = -SLOTS
         # The services whose providers have errors in the window that no consumer reports.
-        self.unreported: dict[ServiceName, Unreported] = {}
+        self.provider_only_errors: dict[ServiceName, ProviderOnlyErrors] = {}
         # The oldest slot that accepts reports. It is ahead of `end` while slots are closing.
         self._first_open = self.end
         # The slots that accept reports, by number.
@@ -200,7 +200,7 @@ class TrafficStore:
         by_version: dict[str, Counts],
         slot_number: int,
     ) -> dict[str, Counts]:
-        """Create the series that a report needs, and update their local counters.
+        """Create the series that a report needs, and update their counters.
 
         Return ``by_version``, in which the versions that cannot get a series are merged under
         ``_OTHER_VERSIONS``.
@@ -294,16 +294,16 @@ class TrafficStore:
 
         previous_end = self.end
         self.end = end
-        unreported: dict[ServiceName, Unreported] = {}
+        errors_by_service: dict[ServiceName, ProviderOnlyErrors] = {}
         for name in list(self.services):
             if (service := self.services.get(name)) is not None:
-                count_excess(service.recent, service.versions, previous_end, end)
+                count_provider_only(service.recent, service.versions, previous_end, end)
                 self._expire(name, service)
-                errors = unreported_errors(service.recent.values())
+                errors = provider_only_errors(service.recent.values())
                 if errors is not None:
-                    unreported[name] = errors
+                    errors_by_service[name] = errors
             yield
-        self.unreported = unreported
+        self.provider_only_errors = errors_by_service
 
     def _has_expired(self, series: Series) -> bool:
         """Return True after an idle hour, or after an idle window if the account lacks room."""
@@ -339,36 +339,21 @@ class TrafficStore:
         had_earlier_traffic = any(service.total.rates(start - SPARKLINE_SLOTS, start))
         began_s = start * SLOT_S if had_earlier_traffic else slots[0].began_s
         seconds = max(self.end * SLOT_S - began_s, 1.0)
-        return Window(slots, seconds, self._inner_parts(service, slots))
+        return Window(slots, seconds, self._edges(service))
 
     def _window_slots(self, service: StoredService) -> list[ServiceSlot]:
         start = self.end - WINDOW_SLOTS
         return [slot for number, slot in service.recent.items() if start <= number < self.end]
 
-    def _inner_parts(
-        self, service: StoredService, slots: list[ServiceSlot]
-    ) -> list[list[ServiceSlot]]:
-        """Return shortened copies of a window's slots, for ``Window.inner``.
-
-        Consumers and providers report different periods, so a call near an end of the window can
-        be inside it for the provider and outside it for the consumer. If consumers have reported
-        calls just before the window, one copy therefore omits the first slot. If they have
-        reported calls after it, one copy omits the last slot. If both apply, a third copy omits
-        both slots, unless no provider's report would remain.
-        """
+    def _edges(self, service: StoredService) -> list[ServiceSlot]:
+        """Return the slots for ``Window.edges``."""
         start = self.end - WINDOW_SLOTS
-        ends: list[ServiceSlot | None] = []
+        numbers = list[int]()
         if service.last_expired_called == start - 1:
-            ends.append(service.recent.get(start))
+            numbers.append(start)
         if service.last_called >= self.end:
-            ends.append(service.recent.get(self.end - 1))
-
-        parts = [[slot for slot in slots if slot is not end] for end in ends]
-        # The rate may have changed near both ends. A quiet middle shows nothing, however.
-        middle = [slot for slot in slots if slot not in ends]
-        if len(ends) > 1 and any(slot.served for slot in middle):
-            parts.append(middle)
-        return parts
+            numbers.append(self.end - 1)
+        return [service.recent[number] for number in numbers if number in service.recent]
 
     def outline(self, name: ServiceName) -> Outline | None:
         """Return the outline of a service's window, or None if there is no traffic."""
@@ -407,10 +392,10 @@ class TrafficStore:
         )
 
     def own_counts(self) -> Iterator[tuple[ServiceName, str, TrafficSource, Sums]]:
-        """Yield the local counters by service, version and kind of reporter."""
+        """Yield the counters for the metrics by service, version and kind of reporter."""
         for name, service in list(self.services.items()):
             for version, series in [(NO_VERSION, service.total), *service.versions.items()]:
-                for reporter_kind, sums in list(series.local_counters.items()):
+                for reporter_kind, sums in list(series.counters.items()):
                     yield name, version, reporter_kind, sums
 
 
