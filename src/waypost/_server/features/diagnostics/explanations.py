@@ -69,7 +69,7 @@ def located(instance: Instance) -> str:
 def explain_fault(instance: Instance, fault: InstanceFault) -> str:
     if fault.kind == "slow":
         return f"{located(instance)} is much slower than the others (over {fault.detail})."
-    if fault.kind == "silent":
+    if fault.kind == "no response":
         return f"{located(instance)} did not respond to its latest call."
     if fault.kind == "blocked":
         return f"{located(instance)} does not respond to some of its callers."

@@ -1,7 +1,7 @@
 """The routes of each service that fail most, in bounded memory.
 
 A service keeps ``ROUTES_MAX`` routes, such as "GET /orders/*" or a gRPC method. Beyond that, the
-rarest route is merged into a pattern that covers its *siblings*, which differ from it in one
+rarest route is merged into a pattern that also covers the routes that differ from it in one
 segment, or else into one entry for all other failures. A route shows the side that has counted
 more.
 
@@ -49,8 +49,8 @@ _INSTANCES_MAX: Final = 3
 # The number of different statuses that a route counts. Any others are counted as "unknown".
 _STATUSES_MAX: Final = 4
 
-# This many siblings show that a segment is a path parameter, such as an id.
-_SIBLINGS_MIN: Final = 3
+# If this many other routes differ only in one segment, it is a path parameter, such as an id.
+_MATCHES_MIN: Final = 3
 
 _WORST_ROUTES: Final = 20  # The number of routes in the overview, which then fits on a screen.
 
@@ -174,13 +174,13 @@ def _pattern_for(route: str, routes: set[str], *, may_add: bool) -> str:
     for at in reversed(range(1, len(segments))):
         before = segments[:at]
         after = segments[at + 1 :]
-        siblings = 0
+        matches = 0
         for other in others:
             if len(other) > at and other[:at] == before and other[at + 1 :] == after:
-                siblings += 1
+                matches += 1
 
         pattern = "/".join([*before, "*", *after])
-        is_worth_adding = may_add and siblings >= _SIBLINGS_MIN
+        is_worth_adding = may_add and matches >= _MATCHES_MIN
         if pattern != route and (pattern in routes or is_worth_adding):
             return pattern
     return ""

@@ -60,8 +60,8 @@ def _combined(by_providers: InstanceFault, by_callers: InstanceFault) -> Instanc
     The callers' finding takes precedence, unless the provider itself reports that it is failing.
     """
     fault = by_providers if by_providers.kind == "failing" else by_callers
-    # A fault *stands out* if the other instances are known to fail less. One side is enough to show
-    # that, because the other side may have no reports on those instances.
+    # One side is enough to show that the other instances fail less, because the other side may have
+    # no reports on them.
     return fault._replace(stands_out=by_providers.stands_out or by_callers.stands_out)
 
 

@@ -1,8 +1,11 @@
 """Find the instances of a service that fail their attempts, or are much slower than the others.
 
 Each instance is first judged by its own ``AttemptHistory``, and then compared with the others. A
-history sums the reports that arrive at about the same time into one period. A failed attempt is
-*unanswered* if it got no response at all, not even an error response.
+history sums the reports that arrive at about the same time into one period.
+
+The comparison is a statistical test, because no fixed ratio fits all services. Callers eject a dead
+instance after three failures, so three must be able to name it. A route that fails on all
+instances, however, soon gives one of them three failures in a row by chance.
 """
 
 from bisect import bisect_left
@@ -37,12 +40,12 @@ from waypost.model import InstanceId
 # How long attempts count. Callers try an ejected instance again within five minutes.
 RETAINED_S: Final = 330.0
 
-UNANSWERED_STATUSES: Final = (CONNECT, TIMEOUT, CANCELED)
+_NO_RESPONSE_STATUSES: Final = (CONNECT, TIMEOUT, CANCELED)
 
 # The number of attempts without a response that shows a fault, because two cause an ejection.
-UNANSWERED_MIN: Final = 2
+_NO_RESPONSE_MIN: Final = 2
 
-OTHERS_MIN: Final = 10  # The number of attempts on other instances that a comparison needs.
+_OTHERS_MIN: Final = 10  # The number of attempts on other instances that a comparison needs.
 _SUCCESSES_MIN: Final = 3  # The number of successes that show a repair, or an instance's latency.
 _PATTERN_PERIODS: Final = 3  # The number of periods that show a pattern of failures.
 _PERIODS_MAX: Final = 10  # The number of periods that are retained for an instance.
@@ -58,7 +61,7 @@ SLOW_BUCKET: Final = bucket_of(100_000_000)
 # How much slower than the others a slow instance is. Seven buckets are a factor of five.
 _SLOWER_BUCKETS: Final = 7
 
-# How long the weak faults, "silent" and "flaky", last if an instance gets no further attempts. The
+# How long the faults "no response" and "flaky" last if an instance gets no further attempts. The
 # time is so short that a single attempt without a response cannot raise an alert.
 _UNCONFIRMED_S: Final = 240.0
 
@@ -82,7 +85,7 @@ _DILUTION_MAX: Final = 5
 _TICKS_PER_S: Final = 4  # The precision with which the times of reports are compared.
 
 
-class _Unanswered(NamedTuple):
+class _NoResponse(NamedTuple):
     """The attempts from one machine that have had no response since its last success."""
 
     attempts: int
@@ -113,7 +116,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
     # because a history does not see the attempts on other instances.
     total_at_success: int = 0
     # The attempts without a response by the caller's machine, with the latest machine last.
-    unanswered: dict[str, _Unanswered] = {}
+    no_response: dict[str, _NoResponse] = {}
 
     def add(self, counts: Counts, failed: int, machine: str, now_s: float) -> None:
         """Add the attempts of one report.
@@ -133,24 +136,24 @@ class AttemptHistory(msgspec.Struct, gc=False):
 
         if succeeded:
             self.succeeded_s = now_s
-            self.unanswered.pop(machine, None)
+            self.no_response.pop(machine, None)
         if failed:
             period.failed_s = min(period.failed_s, now_s)
             statuses = sorted(FAILURES.intersection(counts.statuses))
             # Failures that are not errors are hanging attempts, which count as timeouts.
             unlabeled = UNKNOWN if counts.errors else TIMEOUT
             self.status = max(statuses, key=counts.statuses.__getitem__, default=unlabeled)
-            if machine and self.status in UNANSWERED_STATUSES:
+            if machine and self.status in _NO_RESPONSE_STATUSES:
                 # Timeouts among successes are normal. They count as one, too few for a fault.
                 is_occasional = succeeded and self.status != CONNECT
-                self._add_unanswered(machine, 1 if is_occasional else failed, now_s)
+                self._add_no_response(machine, 1 if is_occasional else failed, now_s)
 
-    def _add_unanswered(self, machine: str, count: int, now_s: float) -> None:
-        """Add to a machine's unanswered attempts, and retain only the latest machines."""
-        before = self.unanswered.pop(machine, _Unanswered(attempts=0, first_s=now_s, last_s=now_s))
-        self.unanswered[machine] = _Unanswered(before.attempts + count, before.first_s, now_s)
-        if len(self.unanswered) > _MACHINES_MAX:
-            del self.unanswered[next(iter(self.unanswered))]
+    def _add_no_response(self, machine: str, count: int, now_s: float) -> None:
+        """Count a machine's attempts without a response, and retain only the latest machines."""
+        before = self.no_response.pop(machine, _NoResponse(attempts=0, first_s=now_s, last_s=now_s))
+        self.no_response[machine] = _NoResponse(before.attempts + count, before.first_s, now_s)
+        if len(self.no_response) > _MACHINES_MAX:
+            del self.no_response[next(iter(self.no_response))]
 
     def is_failing(self) -> bool:
         """Return True if a large share of the latest attempts has failed.
@@ -227,7 +230,7 @@ class AttemptHistory(msgspec.Struct, gc=False):
             return False
 
         # Callers avoid the instance if the service has had many attempts since its last success.
-        is_avoided = service_total - self.total_at_success >= OTHERS_MIN
+        is_avoided = service_total - self.total_at_success >= _OTHERS_MIN
         has_only_failed_lately = not self.periods[-1].succeeded
         return is_avoided or has_only_failed_lately
 
@@ -246,10 +249,10 @@ class AttemptHistory(msgspec.Struct, gc=False):
     def blocked_machines(self, reported_s: float) -> list[str]:
         """Return the callers' machines that have had no response for longer than one report."""
         machines = list[str]()
-        for machine, (count, first_s, last_s) in self.unanswered.items():
+        for machine, (count, first_s, last_s) in self.no_response.items():
             has_lasted = reported_s > first_s + _REPORT_GAP_S
             is_retained = reported_s < last_s + RETAINED_S
-            if count >= UNANSWERED_MIN and has_lasted and is_retained:
+            if count >= _NO_RESPONSE_MIN and has_lasted and is_retained:
                 machines.append(machine)
         return sorted(machines)
 
@@ -269,12 +272,12 @@ class AttemptHistory(msgspec.Struct, gc=False):
 class InstanceFault(NamedTuple):
     """The fault that the attempts on an instance show."""
 
-    kind: Literal["failing", "blocked", "silent", "flaky", "slow"]
+    kind: Literal["failing", "blocked", "no response", "flaky", "slow"]
     """The pattern of the attempts.
 
     - ``failing``: a large share of the latest attempts has failed.
     - ``blocked``: the instance serves the callers on some machines, but not on others.
-    - ``silent``: the latest attempt had no response, which does not prove a failure yet.
+    - ``no response``: the latest attempt had none, which does not prove a failure yet.
     - ``flaky``: failures keep occurring among successes.
     - ``slow``: even the quickest responses are much slower than those of the other instances.
     """
@@ -313,7 +316,7 @@ class ServiceAttempts(msgspec.Struct, gc=False):
         # the attempts on the rest of the service show whether the instance is being avoided.
         has_stopped_serving = attempts.has_stopped_serving(self.total, self.reported_s)
         failures = attempts.failures_since_success() if has_stopped_serving else 0
-        needed = UNANSWERED_MIN if attempts.status in UNANSWERED_STATUSES else FAILURES_MIN
+        needed = _NO_RESPONSE_MIN if attempts.status in _NO_RESPONSE_STATUSES else FAILURES_MIN
         if failures >= needed or attempts.is_failing():
             return InstanceFault("failing", attempts.status)
         if machines := attempts.blocked_machines(self.reported_s):
@@ -324,7 +327,7 @@ class ServiceAttempts(msgspec.Struct, gc=False):
             return None
         if failures and attempts.status in (CONNECT, TIMEOUT):
             # After one timeout, a quiet caller may avoid an instance for minutes.
-            return InstanceFault("silent", attempts.status)
+            return InstanceFault("no response", attempts.status)
         if attempts.is_flaky():
             return InstanceFault("flaky", attempts.status)
         return None
@@ -366,7 +369,8 @@ class ServiceAttempts(msgspec.Struct, gc=False):
                 continue
             since_s, _ = runs[0]
             do_others_work = _works(everyone.since(since_s, without=history))
-            if fault.kind == "silent":  # It claims little, but a route may hang on all instances.
+            if fault.kind == "no response":
+                # This fault claims little, but a route may hang on all instances.
                 faults[instance_id] = fault._replace(stands_out=do_others_work)
                 continue
 
@@ -422,7 +426,7 @@ class ServiceAttempts(msgspec.Struct, gc=False):
                     responses[period.median] += period.succeeded
             yield
 
-        if responses.total() < OTHERS_MIN:
+        if responses.total() < _OTHERS_MIN:
             return None
         # With a lower quantile, a few calls to a slow route would make an instance seem slow.
         return Counts(latency=responses).quantile_bucket(0.95)

@@ -1,8 +1,8 @@
 """Remember the last call to each instance, and tell an idle instance from an unmeasured one.
 
 A client without calls sends no reports, so silence alone proves nothing. An instance counts as idle
-only if it has a witness that would have reported a call: its own provider, or callers that go on
-reporting their calls to other instances.
+only if someone would have reported a call: its own provider, or callers that go on reporting their
+calls to other instances.
 """
 
 from collections.abc import Callable
@@ -118,15 +118,15 @@ class LastCalls:
         for instance_id in list(records):
             if (record := records.get(instance_id)) is not None:
                 instance = service.instances.get(instance_id) or _Instance()
-                witness = self._witness(service, instance, record, silence_s)
+                idle_by = self._idle_by(service, instance, record, silence_s)
                 was_called = instance.called_s > -inf
                 time_ms = self._clock.unix_ms(instance.called_s) if was_called else None
-                if was_called or witness:
-                    found.append((record, LastCall(instance_id, time_ms, witness)))
+                if was_called or idle_by:
+                    found.append((record, LastCall(instance_id, time_ms, idle_by)))
             yield
         return found
 
-    def _witness(
+    def _idle_by(
         self, service: _Service, instance: _Instance, record: Record, silence_s: float
     ) -> Witness | None:
         """Return who shows that an instance is idle, or None if it is called or nobody knows."""

@@ -1,6 +1,6 @@
 """Validate traffic reports, and limit the work that they cause on a node.
 
-A *report cost* estimates a report's CPU time, in units of the time for one empty row.
+The CPU time for a report is estimated in rows: a cost of 1 is the time for one empty row.
 ``ReportPace`` asks all clients to report less often when the total cost is high, and
 ``ReportQuota`` refuses the reports of clients that send too many anyway.
 """

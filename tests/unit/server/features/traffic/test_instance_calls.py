@@ -58,7 +58,7 @@ class Reports:
         ("........x||||", ""),
         ("xxxxxxxx|...", ""),
         ("...|o|o|o", "failing"),
-        ("...|o|", "silent"),
+        ("...|o|", "no response"),
         ("...|o|.", ""),
         ("L|o|o|o", ""),
         ("...|s|s|s", "slow"),
@@ -81,7 +81,7 @@ def test_fault_outlasts_the_longest_ejection_and_then_expires() -> None:
 
 def test_single_timeout_expires_before_it_raises_an_alert() -> None:
     reports = Reports()
-    assert reports.send("o", ".") == "silent"
+    assert reports.send("o", ".") == "no response"
     while reports.send("", "."):
         assert reports.now_s < 300
 
