@@ -6,6 +6,7 @@ import pytest
 
 from waypost._base.protocol.reports.tally import Tally
 from waypost._base.protocol.reports.traffic import REPORT_S, Counts, InstanceCounts, TrafficSource
+from waypost._client.balance.outliers import EJECTED_NS_MAX
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.instance_faults import RETAINED_S
 from waypost._server.features.traffic.slots import Reporter
@@ -75,8 +76,8 @@ def test_fault_outlasts_the_longest_ejection_and_then_expires() -> None:
     reports = Reports()
     reports.send("xxx", ".")
     while reports.send("", "."):
-        assert reports.now_s < 2 * RETAINED_S
-    assert reports.now_s > 300
+        assert reports.now_s <= RETAINED_S + 3 * REPORT_S
+    assert reports.now_s > RETAINED_S > EJECTED_NS_MAX / 1e9
 
 
 def test_single_timeout_expires_before_it_raises_an_alert() -> None:
