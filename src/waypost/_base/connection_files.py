@@ -1,8 +1,8 @@
 """The files behind ``WAYPOST=@FILE``, which keep a token out of a program's environment.
 
 The file holds the connection string, including the token. A user may name any file. On Linux,
-Waypost itself creates a *private file*: a file in shared memory that is deleted at once but kept
-open. It therefore cannot outlast the processes that hold it, even if they are killed.
+Waypost itself creates a file in shared memory, and keeps it private by deleting it at once while it
+is open. It therefore cannot outlast the processes that hold it, even if they are killed.
 
 The path of a private file is ``/proc/PID/fd/N``, where PID is the process that created it. A child
 process can read the file in two ways:

@@ -1,22 +1,19 @@
 """The data model of the registry: services, instances, health and changes.
 
-An *instance* (``Instance``) is one running copy of a service, as its provider has registered it. A
-*record* (``Record``) adds the state that the registry maintains, such as the health and the
-session. Both are immutable, so the catalog, the history, snapshots and responses can share a record
-without copies or locks.
+An ``Instance`` is one running copy of a service, as its provider has registered it. A ``Record``
+adds the state that the registry maintains, such as the health and the session. Both are immutable,
+so the catalog, the history, snapshots and responses can share a record without copies or locks.
 
-A *revision* is the position of a change in the one sequence that all services share. An
-*incarnation* is a number that the registry increases whenever another process takes over an
-instance's id.
+The changes of all services share one sequence of revisions. An *incarnation* is a number that the
+registry increases whenever another process takes over an instance's id.
 
 An instance is identified by ``(service, id)``. Service names are case-insensitive but are displayed
 as they were registered, so ``Orders`` and ``orders`` are the same service. A name can be any text
 without control characters, but only DNS labels work with every API. A name may have a namespace, as
 in ``team-a/orders``, which can also be written as ``orders.service.team-a.ns``.
 
-An instance is *suspect* if the registry has stopped hearing from it. It is *pickable* if it is
-passing or warning, has a weight above 0, and is not suspect. A *site* is one of several connected
-registries, such as one per data center.
+An instance is suspect if the registry has stopped hearing from it. It is *pickable* if it is
+passing or warning, has a weight above 0, and is not suspect.
 
 This module performs no I/O and reads no clock. ``validate_instance`` enforces the limits on an
 instance when it enters the registry, and later code relies on that.

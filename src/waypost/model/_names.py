@@ -1,9 +1,8 @@
 """The parts of a service name: ``[NAMESPACE/]SERVICE``.
 
 A dot is an ordinary character. Where a slash is impossible, ``team-a/orders`` is written as in
-Consul's DNS names: ``orders.service.team-a.ns``. This is the *dotted* name, and the form with the
-slash is the *written* name. A name is parsed by its syntax alone, so ``orders.team-a`` never refers
-to the namespace ``team-a``, even if that namespace exists.
+Consul's DNS names: ``orders.service.team-a.ns``. A name is parsed by its syntax alone, so
+``orders.team-a`` never refers to the namespace ``team-a``, even if that namespace exists.
 """
 
 import re

@@ -5,8 +5,8 @@ Keepalive probes cover an idle connection, but the kernel sends none while it ha
 every probe of its full window. This module therefore reads the kernel's counters, which needs
 Linux. Other systems have only the keepalive probes and their own limit on retransmissions.
 
-A *patient* connection tolerates a long silence. Its counters are not read, and only the kernel ends
-it, with the patient values in ``_OPTIONS``.
+If a service sets ``keep_connections``, its connections must survive a long silence. Their counters
+are not read, and only the kernel ends them, after the longer times in ``_OPTIONS``.
 
 ``is_unacknowledged`` is a faster but less certain test. The proxy applies it only to the instances
 with which the registry has lost contact too.
@@ -52,14 +52,14 @@ _TCP_KEEPIDLE: Final = getattr(socket, "TCP_KEEPIDLE", None) or getattr(
 
 
 class _TcpOption(NamedTuple):
-    """A socket option, with its values for a usual and for a patient connection."""
+    """A socket option, with its usual value and its value under ``keep_connections``."""
 
     number: int | None  # The option's number, or None if this system lacks the option.
     usual: int
     keeping: int
 
 
-# With these options, probes give up after 29 s, or after two hours for a patient connection. The
+# With these options, probes give up after 29 s, or after two hours under `keep_connections`. The
 # silence counts from the last acknowledgment, so frequent probes let a connection survive a longer
 # interruption.
 _OPTIONS: Final = (

@@ -1,7 +1,8 @@
 """A TLS connection to an inbound proxy that carries one connection of a program after another.
 
-The handshake begins the first use. Both sides then send frames, which start with a number of four
-bytes, in network order:
+Each of those connections is one use of the TLS connection, which is kept as a spare between two
+uses. The handshake begins the first use. Both sides then send frames, which start with a number of
+four bytes, in network order:
 
 - 0 ends the sender's output, like a half-close.
 - 0xFFFFFFFF begins another use. Only the client sends it, after both sides have ended their output.

@@ -1,7 +1,7 @@
 """Limits how long a peer may stay silent, whatever its distance and the load of this machine.
 
-One fixed time for several round trips would take a distant peer for a dead one. A limit on
-*silence* begins again whenever the peer responds. The caller's own timeout still bounds the whole.
+One fixed time for several round trips would take a distant peer for a dead one. This limit begins
+again whenever the peer responds. The caller's own timeout still bounds the whole.
 
 A stalled process cannot read what has arrived, so its stall must not count against the peer. The
 limit is therefore a series of short timers, and a stall of any length uses up only one of them.

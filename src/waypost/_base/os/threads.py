@@ -7,8 +7,9 @@ the client's loop. Greenlets also survive a fork, and one busy greenlet would st
 Background work therefore always runs on real threads, whether gevent patches the process before or
 after they start. A greenlet that waits for such a thread lets the other greenlets run.
 
-The interpreter can crash if it shuts down while one of Waypost's threads runs its hub. These
-threads therefore wait for a ``Flag`` on a real lock, and destroy no hub during the exit.
+The interpreter can crash if it shuts down while one of Waypost's threads runs its hub, which is
+gevent's event loop for that thread. These threads therefore wait for a ``Flag`` on a real lock, and
+destroy no hub during the exit.
 """
 
 import _thread

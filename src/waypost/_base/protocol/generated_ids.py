@@ -5,7 +5,7 @@ restart. An example is ``orders-8080-5f0c31a9d2``. Nodes and consumers recognize
 ending, which consists of the port and ten hexadecimal digits.
 
 Several processes can serve one address, during a reload or with SO_REUSEPORT. The newest one takes
-over the id, and each older one continues under a *secondary id*, such as
+over the id, and each older one continues under a secondary id with a suffix, such as
 ``orders-8080-5f0c31a9d2.17``. Every process thus has its own record, whose health and removal do
 not affect the others.
 """

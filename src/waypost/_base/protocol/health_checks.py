@@ -1,15 +1,14 @@
 """The definitions and states of health checks and nodes.
 
-A *check* defines a target, an interval, and the number of consecutive results that change its
-status. A *probe* is one test of that target. A check belongs either to one instance or to a node,
-which here means the machine or agent that instances run on (``Instance.node``). A node check
-applies to all instances on that node.
+A check probes a target at an interval, and changes its status after a number of consecutive
+results. A check belongs either to one instance or to a node, which here means the machine or agent
+that instances run on (``Instance.node``). A node check applies to all instances on that node.
 
 The health of an instance is the worst of its declared health and its check results (see ``worst``).
 A drained instance stays ``draining``.
 
-An *agent* is a process on a machine that runs the machine's checks and reports their results. Its
-session is a TTL check of the node, which fails if the agent stops reporting.
+An agent runs the checks of its machine and reports their results. Its session is a TTL check of the
+node, which fails if the agent stops reporting.
 
 This module uses no clock and performs no I/O. ``check_validation`` has the rules for the fields.
 """

@@ -1,10 +1,9 @@
 """HTTP messages and connections, for both sides of HTTP/1.1 and HTTP/2.
 
-A *stream* is one request and its response, on a connection of any version. A message begins with
-its *head*, which is the first line and the headers. It travels in *parts*, each of which holds what
-one read has delivered: the head, some data, or the end. A stream sends one message, and passes the
-parts of the other to its *stream receiver*. ``stream`` has that interface, and knows no version of
-HTTP.
+As in HTTP/2, a stream is one request and its response, here on a connection of any version. A
+message travels in *parts*, each of which holds what one read has delivered: the head (the first
+line and the headers), some data, or the end. A stream sends one message, and passes the parts of
+the other to its receiver. ``stream`` has that interface, and knows no version of HTTP.
 
 - In HTTP/1.1, ``h1_server`` or ``h1_client`` passes each read to ``h1_parsers``, and delivers the
   resulting parts to the current stream's receiver. ``h1_codec`` encodes the parts that it sends.

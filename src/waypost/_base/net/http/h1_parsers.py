@@ -3,13 +3,13 @@
 The parser is llhttp, the C library behind ``httptools``. Hop-by-hop headers describe one connection
 and are not forwarded, so the ``PartCollector`` keeps them apart from the end-to-end headers.
 
-An *upgrade request* is a request that asks to switch to another protocol, such as WebSocket. llhttp
-stops after the head of an offer. It calls ``on_headers_complete``, and ``BaseRequestParser`` then
-calls ``_after_upgrade_request`` with the remaining input. There are two cases:
+llhttp stops after the head of a request that asks for an upgrade, such as to WebSocket. It calls
+``on_headers_complete``, and ``BaseRequestParser`` then calls ``_after_upgrade_request`` with the
+remaining input. There are two cases:
 
-- The offer is supported, and becomes a request. Only its response shows whether the input after it
-  is HTTP, so that input is stored unparsed until then.
-- The offer is not supported, such as one of HTTP/2. The base class rebuilds the head with
+- The upgrade is supported, and the request is delivered. Only its response shows whether the input
+  after it is HTTP, so that input is stored unparsed until then.
+- The upgrade is not supported, such as one to HTTP/2. The base class rebuilds the head with
   ``_take_lines_without_upgrade``, and it is parsed again as an ordinary request.
 """
 
@@ -344,7 +344,7 @@ class RequestReader(BaseRequestParser):
         return all(offer and not offer.strip().startswith(_HTTP_UPGRADES) for offer in offers)
 
     def _after_upgrade_request(self, rest: bytes) -> bytes | None:
-        """Handle the input after the head of an offer. Return the input to parse next, if any."""
+        """Handle the input after an upgrade request's head. Return the input to parse next."""
         if self._has_pending_upgrade:
             self.unparsed = rest
             return None

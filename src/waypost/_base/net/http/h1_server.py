@@ -1,7 +1,7 @@
 """The server's side of an HTTP/1.1 connection, whose requests become streams one after another.
 
-A client *half-closes* if it ends its output but still waits for the response. Waypost's proxies use
-this module for their callers, so a receiver usually forwards the request over another connection.
+A client may half-close the connection, and still wait for the response. Waypost's proxies use this
+module for their callers, so a receiver usually forwards the request over another connection.
 """
 
 import asyncio

@@ -5,7 +5,7 @@ While streams are open, the client has two ways to find out whether a silent ser
 - The client probes a connection with an empty SETTINGS frame, which the server must acknowledge. If
   it does not, the connection fails. The client sends no PING, because a gRPC server disconnects a
   client that pings it more often than every five minutes (gRFC A8).
-- A *test connection* is a second connection to the server, which is closed again at once. If it
+- The client opens a second connection to the server as a test, and closes it at once. If that
   succeeds, the next probe is postponed. It is tried only if no request has been sent since the
   latest probe, because Tomcat 10 disconnects after about ten probes without a request in between.
 
@@ -217,7 +217,7 @@ class Http2Client(Http2Connection):
     def _test_silent_server(self) -> None:
         """Send a probe or start a test connection, if the silence has lasted long enough.
 
-        - No request was sent since the latest probe: a trial after 20 s, and a probe after 25 s.
+        - No request was sent since the latest probe: a test after 20 s, and a probe after 25 s.
         - A request waits for its response: a probe after 25 s. The request's handler may be
           blocking the whole server, so an earlier probe could fail although the server is alive.
         - All requests have a response: a probe after 5 s.

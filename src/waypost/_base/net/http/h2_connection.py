@@ -4,9 +4,8 @@ nghttp2 validates the frames and the messages, and ends a connection that floods
 pings, settings or empty frames. Its wrapper ``ngh2`` stays inside the ``h2_*`` modules, which are
 imported only when a connection needs them.
 
-A *flow-control window* is the number of bytes that a peer may still send, on one stream or on the
-connection. A connection always reads. A stream returns delivered bytes to its window only while its
-receiver wants more, so it holds at most one window of data and never delays another stream.
+A connection always reads. A stream returns delivered bytes to its flow-control window only while
+its receiver wants more, so it holds at most one window of data and never delays another stream.
 """
 
 import asyncio

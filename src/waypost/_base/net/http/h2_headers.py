@@ -4,10 +4,10 @@ nghttp2 cannot decode a name or a value of more than 64 KiB. It then loses the c
 that all streams share. ``HeaderFilter`` therefore replaces such a string with ``TOO_LONG`` before
 nghttp2 sees it.
 
-A *header block* is a head or trailers, compressed with HPACK. It is a sequence of entries. Each
-starts with a few bits for its kind and an integer, and has up to two strings, each after its
-length. A block is sent as one HEADERS frame, and any number of CONTINUATION frames. A frame holds
-at most 16 KiB, so only a block of several frames can have a string that is too long.
+HPACK compresses a head or trailers into a header block, which is a sequence of entries. Each starts
+with a few bits for its kind and an integer, and has up to two strings, each after its length. A
+block is sent as one HEADERS frame, and any number of CONTINUATION frames. A frame holds at most 16
+KiB, so only a block of several frames can have a string that is too long.
 
 Both peers keep a dynamic table with 4 KiB of recent headers, and their tables must stay equal.
 Adding a header that does not fit empties the table. Neither a long string nor ``TOO_LONG`` fits, so

@@ -1,9 +1,9 @@
 """Derive keys and certificates from the cluster secret.
 
-All nodes of a cluster derive the same *registry key* from the secret. Each node generates its own
-key and signs a certificate for it with the registry key. Nodes that share only the secret can
-therefore authenticate each other with mutual TLS. Node certificates never expire, so a node can
-rejoin after a long downtime or with a wrong clock.
+All nodes of a cluster derive the same registry key from the secret. Each node generates its own key
+and signs a certificate for it with the registry key. Nodes that share only the secret can therefore
+authenticate each other with mutual TLS. Node certificates never expire, so a node can rejoin after
+a long downtime or with a wrong clock.
 
 A node certificate also embeds the registry's public key, so that a client can verify it with only
 the fingerprint (see ``verify_node``). No other certificate signed by the registry key may contain

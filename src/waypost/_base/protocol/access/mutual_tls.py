@@ -1,11 +1,11 @@
 """The names and the messages of mutual TLS between services. See ``design/mtls.md``.
 
-An *inbound proxy* accepts the TLS connections of callers in front of a program. It polls the
-registry for the service's admission. A service is *enforced* if its proxies refuse all other
-callers.
+An inbound proxy accepts the TLS connections of callers in front of a program. It polls the registry
+for the service's *admission*, the list of the identities that may call it. If mutual TLS is
+enforced for the service, the proxy refuses all other callers.
 
-Changing an identity's stamp revokes all its certificates, because they then no longer match the
-admission.
+The admission has each identity's *stamp*, a value that the identity's certificates contain.
+Changing the stamp revokes all those certificates, because they then no longer match.
 """
 
 import re

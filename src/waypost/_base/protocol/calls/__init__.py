@@ -2,5 +2,5 @@
 
 ``service_hosts`` turns the host of a URL into a service. Once the caller has picked an instance
 under the ``call_settings``, ``destinations`` chooses its port and its name. The request then names
-its *call target*, the service and the address that it is meant for (see ``call_target``).
+the service and the address that it is meant for (see ``call_target``).
 """

@@ -8,8 +8,8 @@ The second form is Consul's. The third is that of RFC 2782, in which ``_tcp`` an
 tag. Names and tags may contain dots, so ``v2.orders.service`` has several candidates, which are all
 in the same namespace. The longest name that has instances is used.
 
-In a *pick name*, ``pick`` takes the place of ``service``, and DNS answers with one instance. The
-candidates of a pick name come after those of the forms above, so a service "orders.pick" wins.
+If ``pick`` takes the place of ``service``, DNS answers with one instance. The candidates of such a
+name come after those of the forms above, so a service "orders.pick" wins.
 """
 
 import re
@@ -46,7 +46,7 @@ class Candidate(NamedTuple):
 
 
 def parse_service_host(labels: str) -> tuple[list[Candidate], str]:
-    """Return the candidates and the site for a call, for which a pick name is like any other."""
+    """Return the candidates and the site for a call, for which ``pick`` is like ``service``."""
     listed, listed_site = parse_list_host(labels)
     picks, site = parse_pick_host(labels)
     if not picks or listed_site == "pick":
@@ -73,7 +73,7 @@ def parse_list_host(labels: str) -> tuple[list[Candidate], str]:
 
 
 def parse_pick_host(labels: str) -> tuple[list[Candidate], str]:
-    """Return the further candidates that the labels have as a pick name, and the site of those."""
+    """Return the further candidates that a label ``pick`` yields, and the site of those."""
     match = _PICK_FORM.fullmatch(labels)
     return ([], "") if match is None else _candidates_and_site(match)
 

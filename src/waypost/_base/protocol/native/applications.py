@@ -82,10 +82,10 @@ class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):
     deploy: int = 0
     data: tuple[str, ...] = ()  # The machines that have the program's data.
     history: tuple[str, ...] = ()  # The latest versions of the program that were accepted.
-    # How often a deploy has restarted the program because the files in its folder had changed. To
-    # *relocate* a program is to start it again from the current release folder, on the same
-    # machines. That needs a new version name. If the program sets its own version, this count goes
-    # into the hash that ends the name. Other programs use `RecordedRelease.revision` there.
+    # How often a deploy has restarted the program because the files in its folder had changed. The
+    # program then starts from the current release folder, on the same machines. That needs a new
+    # version name. If the program sets its own version, this count goes into the hash that ends the
+    # name. Other programs use `RecordedRelease.revision` there.
     relocations: int = 0
     volumes: dict[str, tuple[str, ...]] = {}  # The paths of the program's volumes, by machine.
 

@@ -1,9 +1,9 @@
 """A fixed-size summary of a node's changes, from which an agent finds its outdated cache entries.
 
-The summary is a random *generation*, followed by one-byte counters. Each service name maps to a
-counter, which increases when the service changes. An agent stores a *counter stamp* with each cache
-entry: the generation and the counters of the entry's services. If a later summary gives another
-stamp, the entry may be outdated. A new generation therefore invalidates all entries.
+The summary is a random generation id, followed by one-byte counters. Each service name maps to a
+counter, which increases when the service changes. With each cache entry, an agent stores the
+generation and the counters of the entry's services (``stamp``). If a later summary has other
+values, the entry may be outdated. A new generation therefore invalidates all entries.
 
 The node needs no state per agent, and reveals no service names. Services that share a counter only
 cause each other unnecessary refreshes.

@@ -13,9 +13,10 @@ never raised, because an exception would halt the log. Commands never read a clo
 random numbers. A command that depends on time uses the timestamp of its batch, which is cluster
 time in milliseconds.
 
-A *lock session* holds locks on keys, as in Consul. In the commands for checks and transactions, a
-node is a machine on which instances run. Elsewhere, it is a server of the registry. A field named
-``cas`` (compare and set) makes a command depend on the revision of the value that it changes.
+The commands for lock sessions implement Consul's sessions, which hold locks on keys. In the
+commands for checks and transactions, a node is a machine on which instances run. Elsewhere, it is a
+server of the registry. A field named ``cas`` (compare and set) makes a command depend on the
+revision of the value that it changes.
 """
 
 from collections.abc import Sequence
@@ -772,8 +773,8 @@ CheckCommand = PutCheck | DropCheck | ReportCheck | PutNode | DropNode
 class Apply(msgspec.Struct, frozen=True, array_like=True, tag=71, gc=False):
     """Store all entries of a configuration or none. The command returns the number of changes.
 
-    A *configuration entry* is an item of ``services``, ``workers``, ``jobs``, ``identities`` or
-    ``trust``. The names of these fields are the values of ``EntryKind``.
+    The entries are the items of ``services``, ``workers``, ``jobs``, ``identities`` and ``trust``.
+    The names of these fields are the values of ``EntryKind``.
     """
 
     # The name of the configuration. Each stored entry records the source that it belongs to.

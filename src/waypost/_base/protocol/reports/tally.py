@@ -7,9 +7,8 @@ A stream's body can stay open for long, so its age decides how it counts:
 - If it then breaks before ``STREAM_S`` (60 s), a failure replaces that success.
   After ``STREAM_S``, it remains a success however it ends.
 
-A *page load* is the request for a web page, together with the requests that the page then makes. It
-can fail although its own request has succeeded, for example if a script is missing, so the statuses
-of the page's further requests decide.
+The load of a web page can fail although its own request has succeeded, for example if a script is
+missing, so the statuses of the page's further requests decide.
 
 Any thread may count. If threads share a tally, a direct update of ``attempts`` or ``calls`` needs
 ``counter_lock``, which is reentrant.

@@ -1,7 +1,7 @@
 """Decides which instances of a service get calls, and how many. The APIs only encode the result.
 
-The decision about one instance is its *offer*. Among the resolvable instances, which include the
-suspect ones, those with the best rank get the calls. Ranks are compared in this order:
+Each instance gets an ``Offer`` with its role and weight. Among the resolvable instances, which
+include the suspect ones, those with the best rank get the calls. Ranks are compared in this order:
 
 1. Confirmed instances come before those that the registry knows only from a restored backup.
 2. The tier of the instance's version (see ``preference``).
@@ -11,9 +11,9 @@ There is one exception to the last criterion. A suspect instance may still work,
 share keeps it unless a healthy instance can take over. For example, under a split between v1 and
 v2, the suspect instances of v2 get calls if v2 has no healthy one, however healthy v1 is.
 
-An instance's *own weight* is its ``effective_weight``. For clients that know only weights, the
-*equivalent weight* combines it with the version's share. For example, if v1 and v2 have the
-shares 75% and 25% and one instance each, the equivalent weights are 255 and 85.
+An instance's weight comes from ``effective_weight``. For clients that know only weights, the
+*equivalent weight* combines it with the version's share. For example, if v1 and v2 have the shares
+75% and 25% and one instance each, the equivalent weights are 255 and 85.
 
 A lookup that selects instances by tag, version, zone or id decides among the selected ones. A
 health filter applies afterwards, because it must not move calls to a version that should get none.

@@ -1,8 +1,8 @@
 """Keeps the roles of a service's instances current for the watches of nodes and clients.
 
-The role of a resolvable instance follows from its version and its ``contact``. Instances that agree
-in both form a *role group*. The roles of the groups change only if the routing rule or the set of
-groups does, so any other change takes constant time.
+The role of a resolvable instance follows from its version and its ``contact``. Instances are
+therefore grouped by these two values. The roles of the groups change only if the routing rule or
+the set of groups does, so any other change takes constant time.
 """
 
 from collections.abc import Collection, Generator

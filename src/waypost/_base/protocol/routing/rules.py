@@ -4,7 +4,7 @@ A service has at most one rule, which is replicated state. Without one, all inst
 whatever their version. A rule can change that with an operator's split, with a canary, or with a
 list of rejected versions. A split and a canary never exist together.
 
-An *automatic canary* is one that the registry starts by itself when a new version registers.
+The registry can also start a canary automatically, when a new version registers.
 """
 
 from collections.abc import Collection

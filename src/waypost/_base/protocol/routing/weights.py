@@ -1,8 +1,8 @@
-"""The *effective weight* of an instance, from which every balancer and API computes its calls.
+"""The weight of an instance, from which every balancer and API computes its calls.
 
-It is the registered weight, except that the state "warning" lowers it to the *warning weight*, as
-in Consul. Only Consul's API can register a warning weight. It is stored in the JSON object under
-``NOTES_KEY``, which omits the default of 1.
+It is the registered weight, except that the state "warning" lowers it to Consul's
+``Weights.Warning``. Only Consul's API can register that second weight. It is stored in the JSON
+object under ``NOTES_KEY``, which omits the default of 1.
 """
 
 from contextlib import suppress

@@ -54,8 +54,8 @@ class ZoneAnswer(msgspec.Struct, frozen=True, gc=False):
 
     depends_on_all: bool = False  # True if any catalog change invalidates the answer.
 
-    # True if only one of the records may be sent. This applies to pick names, and to CNAME records,
-    # of which a name can have only one (RFC 2181, section 10.1).
+    # True if only one of the records may be sent. This applies to `NAME.pick`, and to CNAME
+    # records, of which a name can have only one (RFC 2181, section 10.1).
     takes_one: bool = False
 
     # Additional records to include regardless of which items are sent.

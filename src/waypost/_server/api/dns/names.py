@@ -93,7 +93,7 @@ class OfService(msgspec.Struct, frozen=True, gc=False):
     # a dot and one of these candidates.
     ends: tuple[Candidate, ...] = ()
 
-    picks: tuple[Candidate, ...] = ()  # The candidates for which the name is a pick name.
+    picks: tuple[Candidate, ...] = ()  # The candidates for which the name is `NAME.pick`.
 
 
 class OfNode(msgspec.Struct, frozen=True, gc=False):

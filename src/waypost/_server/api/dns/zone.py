@@ -90,7 +90,7 @@ LARGE: Final = 1_000
 # many records fit in a TCP message.
 SPLIT_RECORDS_MAX: Final = 1_000
 
-# A reply to a pick name has one record, so only the size of an agent's copy limits the choice.
+# A reply to `NAME.pick` has one record, so only the size of an agent's copy limits the choice.
 _PICK_RECORDS_MAX: Final = 10_000
 
 # Zone transfers are not supported, so the three SOA timers simply match Consul's defaults.

@@ -4,7 +4,7 @@ An instance's role depends on the service's routing rule and on the other instan
 change although the instance's own record does not. The event streams of the REST API must then send
 that instance again, and ``RoleIndex.reassigned`` finds such instances.
 
-A ``Candidate`` represents each role group.
+A ``Candidate`` represents each group of instances with the same version and ``contact``.
 
 A service is tracked from the first time that a stream needs it. A log entry only queues its rows
 (the encoded records), and the streams apply them in time slices. A stream that lags may therefore
