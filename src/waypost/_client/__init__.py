@@ -19,6 +19,6 @@ Four more subpackages serve the adapters, the hooks and the proxy:
 - ``lifecycle`` registers and drains a server's instance.
 - ``probes`` runs one probe of a health check, also for nodes and agents.
 
-*Static* instances come from the client's configuration instead of the registry, through a
+Instances can also come from the client's configuration instead of the registry, through a
 ``static:`` address or ``$WAYPOST_OVERRIDE``. A client with such an address never connects.
 """

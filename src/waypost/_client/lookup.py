@@ -8,8 +8,8 @@ instead in these cases:
 - The node has no quorum, and its data is older than the client's.
 - The registry was restored from a backup, and knows less than the client.
 
-The client's own data is the view of the service if the client watches it, and otherwise the entry
-in its cache. This module calls both *cached*.
+This cached data is the view of the service if the client watches it, and otherwise the entry in its
+cache.
 """
 
 import asyncio

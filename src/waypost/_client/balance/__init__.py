@@ -1,18 +1,18 @@
 """Client-side load balancing, which picks an instance for each call and learns from the outcome.
 
 A *pool* (``ServicePool``) balances one service for one consumer. It tracks each instance as an
-*endpoint*: the record, with this consumer's statistics about it. A *policy* chooses among
-endpoints. An *outlier* is an instance that fails more often or responds more slowly than its peers,
-and an *ejection* takes it out of use until a set time. An endpoint's *share* is the fraction of its
-normal traffic that it gets, which an ejection, overload, slow start or another zone reduces. An
-*affinity digest* is the hash of a call's affinity key, or None if the call has no key.
+*endpoint*: the record, with this consumer's statistics about it. As in Envoy, a policy chooses
+among the endpoints, and an outlier, which fails more often or responds more slowly than its peers,
+is ejected until a set time. An endpoint's *share* is the fraction of its normal traffic that it
+gets, which an ejection, overload, slow start or another zone reduces.
 
 The three steps of a pool are all in ``pool``:
 
 1. ``replace`` takes the service's records, and selects the endpoints that may get calls
    (``membership``). ``routing`` puts each version into a ``group``, and ``shares`` sets the shares.
 2. ``pick`` chooses a version, and then asks the policy of its group. The default policy is in
-   ``least_response_time``, and the others are in ``policy``. A call with a key uses ``affinity``.
+   ``least_response_time``, and the others are in ``policy``. A call with an affinity key passes the
+   key's hash as ``digest``, and uses ``affinity``.
 3. ``learn`` takes the outcome. It updates the ``latency`` estimate, and ``outlier_detector``
    decides on an ejection, by the rules in ``outliers`` and ``overload``.
 

@@ -113,10 +113,10 @@ class Ranking:
         score = distance(fraction) / weight
         fraction = (level + rest) / 256
 
-    The *level* is a number from 0 to 255 that is cheap to look up in a table. The rest of the score
-    is a number from 0 to 1 that needs a hash of the key and the instance's name. Hashing every
-    instance would take a millisecond in a large pool. A low score needs a low level, however, so
-    ``of`` goes through the levels in ascending order, and usually hashes only a few instances.
+    ``level`` is a number from 0 to 255 that is cheap to look up in a table. ``rest`` is a number
+    from 0 to 1 that needs a hash of the key and the instance's name. Hashing every instance would
+    take a millisecond in a large pool. A low score needs a low level, however, so ``of`` goes
+    through the levels in ascending order, and usually hashes only a few instances.
     """
 
     def __init__(

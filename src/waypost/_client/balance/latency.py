@@ -1,12 +1,12 @@
 """Estimates each instance's response time relative to the average of its pool.
 
-A *sample* is a response time divided by the pool's average response time, so 1 is normal. A
-pool-wide slowdown, such as a slow database, therefore penalizes no instance. An instance's
-*estimate* is the moving average of its samples. Without new samples, the estimate halves every
-6.9 s, so that a slow instance is eventually tried again.
+Each response time is divided by the pool's average response time, so a sample of 1 is normal. A
+pool-wide slowdown, such as a slow database, therefore penalizes no instance. An instance's estimate
+is the moving average of its samples. Without new samples, the estimate halves every 6.9 s, so that
+a slow instance is eventually tried again.
 
-To avoid updating every estimate as time passes, this module uses forward decay. An endpoint stores
-a *cost*, which is its estimate multiplied by a *unit* that doubles every 6.9 s::
+To avoid updating every estimate as time passes, this module uses forward decay. ``endpoint.cost``
+stores the estimate multiplied by a factor that doubles every 6.9 s::
 
     unit = exp(time / TAU_NS)
     estimate = endpoint.cost / unit
@@ -49,11 +49,12 @@ PENALTY = 50.0
 # weight to smooth round-trip times.
 USUAL_STEP = 1 / 8
 
-# The most that the decay clock advances between two calls. The estimates would otherwise decay away
-# while the consumer is idle, and a quiet consumer would keep forgetting that an instance hangs.
+# The most time between two calls that counts toward the decay. The estimates would otherwise decay
+# away while the consumer is idle, and a quiet consumer would keep forgetting that an instance
+# hangs.
 SILENCE_NS_MAX = 1_000_000_000
 
-# How far the decay clock may advance before its origin is reset and the costs are rescaled. Costs
+# How far the time may advance before the decay's origin is reset and the costs are rescaled. Costs
 # grow by a factor of exp(300), or about 1e130, in this time, so they cannot overflow a float.
 ORIGIN_AGE_MAX_NS = 300 * TAU_NS
 
@@ -65,7 +66,7 @@ COST_MIN = 1e-300
 class Latency:
     """The latency estimates of one pool.
 
-    Estimates decay by the *decay clock*, which follows real time but skips long idle periods.
+    The time by which estimates decay follows real time, but skips long idle periods.
 
     The class also maintains each endpoint's ``seems_down``. Two consecutive failures or a penalty
     set that flag. The instance's next response clears it, and resets the estimate to the average.
@@ -90,8 +91,8 @@ class Latency:
         # The time at which any instance last responded.
         self._last_response_ns = self.last_contact_ns
 
-        self._now_ns = 0  # The current time of the decay clock.
-        self._origin_ns = 0  # The time of the decay clock at which the unit is 1.
+        self._now_ns = 0  # The current time, without the long idle periods.
+        self._origin_ns = 0  # The value of `_now_ns` at which the unit is 1.
         self._responses = 0  # The number of responses that `usual_ns` is based on.
         self.usual_ns = 0.0  # The pool's average response time, or 0 before the first response.
 
@@ -238,7 +239,7 @@ class Latency:
         self.usual_ns = max(usual_ns * (1 + relative_change), 1)  # It is a divisor, so avoid 0.
 
     def _advance(self) -> None:
-        """Advance the decay clock by the time since the previous call, up to a limit."""
+        """Advance ``_now_ns`` by the time since the previous call, up to a limit."""
         clock_ns = self._clock()
         # Test tools such as freezegun move even the monotonic clock backward.
         silence_ns = max(clock_ns - self.last_contact_ns, 0)

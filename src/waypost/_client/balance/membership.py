@@ -1,11 +1,8 @@
 """Turns a service's records into the endpoints of a pool, and selects those that may get calls.
 
-There are three sets of endpoints, each of which is a part of the one before:
-
-1. The *known* endpoints are those of all registered instances.
-2. The *expected* ones are meant to get calls, whether or not they are healthy.
-3. The *eligible* ones may get calls now. A suspect instance may still work, so it is eligible if no
-   healthy instance can replace it.
+``track`` keeps an endpoint for each registered instance. ``expected_among`` selects those that are
+meant to get calls, whether or not they are healthy. Of those, the *eligible* ones may get calls
+now. A suspect instance may still work, so it is eligible if no healthy instance can replace it.
 """
 
 from collections import Counter

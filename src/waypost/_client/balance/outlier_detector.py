@@ -1,8 +1,19 @@
 """Decides from the outcome of each call whether a pool should eject the instance.
 
-``outliers`` and ``overload`` hold the evidence about each instance, and the rules that compare it
-with other instances, called its peers. This module notes an outcome there, selects the peers and
-chooses the rule that applies.
+``ServicePool.learn`` passes each outcome here, and ejects the instance if it gets a reason back. An
+instance is only ever compared with its peers, the other instances that serve the same calls
+(``Routing.peers_of``). A fault that all of them share therefore ejects none. There are three rules:
+
+- Successes measure the response time. An instance is ejected if it is much slower than its peers in
+  two measurements in a row (``why_slow``).
+- A failure or an abandoned call ejects an instance after a streak of failures that its peers make
+  unlikely, or at a failure rate far above theirs (``why_failing``).
+- A rejection for overload normally only lowers the instance's share. It ejects an instance that
+  accepts no call at all while its peers do (``why_broken``).
+
+Each endpoint holds its own counts: ``endpoint.ejection`` for the first two rules (see
+``outliers``), and ``endpoint.overload`` for the third (see ``overload``). ``Latency.usual_ns``, the
+pool's average response time, decides what counts as slow.
 """
 
 from collections.abc import Sequence
@@ -125,10 +136,10 @@ class OutlierDetector:
         if self.uses_affinity_keys:
             return False
 
-        is_silent = endpoint.overload.accepted_ns < began_ns
+        has_not_responded = endpoint.overload.accepted_ns < began_ns
         have_others_responded = self._last_served_ns > began_ns
         is_very_slow = elapsed_ns > SLOWEST * self._latency.usual_ns
-        return is_silent and have_others_responded and is_very_slow
+        return has_not_responded and have_others_responded and is_very_slow
 
     def needs_ejected_peers(self, endpoint: TrackedEndpoint, now_ns: int) -> bool:
         """Return True if some peers are ejected, and all that are in use keep failing."""

@@ -3,10 +3,10 @@
 Every rule compares an instance with the other instances. A problem that affects all instances, such
 as a database outage or a path that always fails, therefore does not cause any ejections.
 
-Consecutive failures are counted as *strikes*. If the request may be at fault, a further failure is
-a strike only if another instance has served a call in the meantime. A burst of bad requests, or one
-request that fails on several instances, is therefore one strike at most. Timeouts are an exception,
-because each one keeps a caller waiting.
+A streak of failures counts against an instance. If the request may be at fault, a further failure
+extends the streak only if another instance has served a call in the meantime. A burst of bad
+requests, or one request that fails on several instances, therefore counts once at most. Timeouts
+are an exception, because each one keeps a caller waiting.
 
 Sources: Envoy's outlier detection, and gRFC A50.
 """
@@ -40,14 +40,14 @@ _STEP: Final = 1 / 32
 # only one call in a hundred uses the path.
 _LASTING_STEP: Final = 1 / 256
 
-# The minimum number of strikes for an ejection. Two bad requests often reach the same instance
-# before any other instance has received one.
+# The shortest streak of failures that ejects an instance. Two bad requests often reach the same
+# instance before any other instance has received one.
 _STREAK_MIN: Final = 3
 
-# The strikes for a failure before sending. The request cannot be at fault, so two are enough.
+# The weight of a failure before sending. The request cannot be at fault, so two are enough.
 _WEIGHT_UNSENT: Final = 1.5
 
-# The strikes for a call that overlaps the previous failure, as one glitch may have caused both.
+# The weight of a call that overlaps the previous failure, as one glitch may have caused both.
 _WEIGHT_OVERLAPPING: Final = 0.5
 
 # The significance level for ejecting an instance after consecutive failures. The pool computes the
@@ -172,9 +172,9 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
     def why_failing(self, failure: Failure, peers: Sequence[Self]) -> str:
         """Return the reason to eject an instance that has just failed, or "" if there is none.
 
-        The instance is compared with the ``working`` peers, which are those that have too few
-        strikes to be ejected themselves. It is ejected for an unlikely streak of failures, or for
-        a failure rate far above theirs.
+        The instance is compared with the ``working`` peers, whose own streaks are too short for an
+        ejection. It is ejected for an unlikely streak of failures, or for a failure rate far above
+        theirs.
         """
         others = [peer for peer in peers if peer is not self]
         working = [peer for peer in others if peer.failure_streak < _STREAK_MIN]
@@ -217,8 +217,9 @@ class Ejection(msgspec.Struct, gc=False, eq=False):
         if own_ns < _SLOWER_NS:
             return ""
 
-        # Leave out the peers with strikes. Their calls may be timing out, so that they still have a
-        # fast sample from before a stall. The first instance to recover would look slow beside it.
+        # Leave out the peers whose latest calls have failed. Their calls may be timing out, so that
+        # they still have a fast sample from before a stall. The first instance to recover would
+        # look slow beside it.
         measured = [peer for peer in peers if peer.typical_ns and not peer.failure_streak]
         others = [peer for peer in measured if peer is not self]
         if not others:

@@ -9,8 +9,8 @@
    one. Once such a wait has expired, no further call of the process waits until a call succeeds.
 
 Before a call gives up for lack of instances, it waits once for the registry's latest changes,
-because the process's copy of the instances may lag behind. A *pushback* is a server's request to
-delay a retry or to omit it.
+because the process's copy of the instances may lag behind. A server can push back, and thus delay a
+retry or forbid it.
 
 Names that end in ``_at_s``, and ``now_s``, are points in time. Other names that end in ``_s`` are
 durations.

@@ -2,7 +2,7 @@
 
 A consumer that spread a few calls over hundreds of instances would open a new connection for almost
 every call. It therefore keeps the instances in a random order, and calls only the first few, the
-members of the set. From time to time the set is *rotated*: the first instance moves to the end, and
+members of the set. From time to time, the order rotates: the first instance moves to the end, and
 the next one joins.
 
 A larger set spreads the load more evenly. A smaller one calls each member more often, so that its

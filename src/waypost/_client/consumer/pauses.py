@@ -74,11 +74,11 @@ class PauseDetector:
 
     A call waits for the views in one of two ways, both of which run on the client loop:
 
-    - An *ordinary call* runs ``catch_up`` if no view was used for ``QUIET_S``. It waits for the
-      round trip for as long as a node responds. Otherwise, it uses the old views.
-    - A *failing call* has reached no instance with the old views, and so has more to gain from
-      waiting. It runs ``catch_up_for_failing_call``, even without a pause, and waits until its own
-      deadline, but at most for the client's timeout.
+    - Normally, a call runs ``catch_up`` if no view was used for ``QUIET_S``. It waits for the round
+      trip for as long as a node responds. Otherwise, it uses the old views.
+    - A call that has reached no instance with the old views has more to gain from waiting. It runs
+      ``catch_up_for_failing_call``, even without a pause, and waits until its own deadline, but at
+      most for the client's timeout.
 
     Both waits are shorter if the registry seems to be down.
     """

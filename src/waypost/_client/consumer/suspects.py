@@ -1,12 +1,12 @@
 """Decides which suspect instances of a service this consumer still calls.
 
 A suspect may be dead, or only cut off from the registry, so the consumer judges it by its own
-experience. It treats a lost instance in the same way.
+experience. It does the same with an instance that the registry has lost together with its data.
 
 - A suspect stays in use while it works.
-- A suspect is *skipped* after its calls have failed without a response. For ``SKIP_S``, it then
-  gets calls only if there is no other instance.
-- A suspect is *dropped* after a connection to it has failed. Another program may take over its
+- After its calls have failed without a response, a suspect is skipped for ``SKIP_S``, unless there
+  is no other instance.
+- After a connection to it has failed, a suspect is dropped. Another program may take over its
   address, so it gets no calls even if it is the last instance. It is used again once the registry
   hears from its provider.
 

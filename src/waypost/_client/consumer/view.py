@@ -13,9 +13,9 @@ The view also hides a loss of the registry's data, as after the restart of an in
    held.
 
 If the registry was restored from a backup, the snapshot in step 1 also lists instances whose
-providers have not reconnected yet. If such an instance is callable, it has an *awaited record*. An
-awaited record does not release an instance, because it is older than the view's own record. It is
-set aside, and replaces the view's record in step 3.
+providers have not reconnected yet. If such an instance is callable (``is_awaited``), its record
+does not end the hold, because it is older than the view's own record. It is set aside, and replaces
+the view's record in step 3.
 
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of
 the keys of ``records``.
@@ -51,7 +51,7 @@ class View:
         self.source: Source | None = None
 
         self.held: set[Key] = set()
-        # The awaited records that the last snapshot has set aside for `end_hold`. An entry stays
+        # The restored records that the last snapshot has set aside for `end_hold`. An entry stays
         # when its instance is released, so it counts only if its key is in `held`.
         self._set_aside: dict[Key, Record] = {}
 
@@ -91,7 +91,7 @@ class View:
         return changes
 
     def _release_listed(self, records: Sequence[Record]) -> None:
-        """Release the held instances that a snapshot lists, except those with an awaited record."""
+        """Release the held instances that a snapshot lists, unless ``is_awaited`` is true."""
         for record in records:
             key = _key(record)
             if key not in self.held:
@@ -158,7 +158,7 @@ class View:
     def end_hold(self) -> list[Change]:
         """Remove the instances that are still held, and return the changes.
 
-        If an awaited record of an instance was set aside, the instance stays, with that record.
+        If a restored record of an instance was set aside, the instance stays, with that record.
         """
         held = self.held
         set_aside = self._set_aside

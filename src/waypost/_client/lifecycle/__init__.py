@@ -1,8 +1,8 @@
 """Keeps a server registered, from its start to its stop. The package imports no server library.
 
-A *hook* is Waypost's code in an application. It only measures requests, and rejects those that were
-meant for another service. Each worker of the server has an *observer*, a thread that reports the
-hook's measurements and the server's address to the *registrar*, the one process that registers the
+In an application, Waypost's hook only measures requests, and rejects those that were meant for
+another service. Each worker of the server has an *observer*, a thread that reports the hook's
+measurements and the server's address to the *registrar*, the one process that registers the
 instance. The registrar is ``waypost run`` or ``waypost register``, or else one of the server's own
 processes (see ``election``). Any other worker imports neither the client nor asyncio.
 

@@ -1,12 +1,11 @@
 """Decides when a deployed replica may register under its instance id.
 
 A deploy fixes that id, so a machine that boots from a copy of the disk has the same one. Nothing on
-the disk need tell the two apart. A replica therefore never takes its id from a live instance, the
-*occupant*.
+the disk need tell the two apart. A replica therefore never takes its id from a live instance.
 
-The occupant may also be the replica's own process from before a power cut. That instance falls
-silent within its lease, and the replica then registers at once. An occupant that outlives its lease
-or deregisters is another running process, a *rival*. It keeps the id until it has been gone for
+That instance may also be the replica's own process from before a power cut. It then turns suspect
+within its lease, and the replica registers at once. If it outlives its lease or deregisters, it is
+a running duplicate of the replica. A duplicate keeps the id until it has been gone for
 ``HANDOVER_S``.
 
 This module performs no I/O and reads no clock.
@@ -17,9 +16,9 @@ from typing import Final
 
 from waypost.model import Instance, Record
 
-# How long a rival must be gone, so that its ordinary restart does not hand over the id.
+# How long a duplicate must be gone, so that its ordinary restart does not hand over the id.
 HANDOVER_S: Final = 30.0
-# An occupant must outlive this many leases. The loss of its node can prolong one lease.
+# A duplicate must outlive this many leases. The loss of its node can prolong one lease.
 _LEASES_OF_PROOF: Final = 3
 
 
@@ -27,18 +26,18 @@ class Claim:
     """One replica's view of the other users of its instance id."""
 
     def __init__(self, on_original: Callable[[Instance], None]) -> None:
-        """Pass ``on_original`` an occupant that has outlived its lease, if it had the id first."""
+        """Pass ``on_original`` an instance that has outlived its lease, if it had the id first."""
         self._on_original = on_original
         self._was_superseded = False
         self._has_duplicate = False
 
-        # Whether the latest occupant had the address at which this replica listens.
+        # Whether the latest live instance had the address at which this replica listens.
         self._is_own_address = False
 
-        # The time since which every look has found an occupant.
+        # The time since which every look has found a live instance.
         self._live_since_s: float | None = None
 
-        # The time since which no look has found an occupant.
+        # The time since which no look has found a live instance.
         self._gone_since_s: float | None = None
 
     def may_register(
@@ -53,8 +52,8 @@ class Claim:
             self._see_live_instance(record.instance, now_s, lease_s)
             return False
 
-        # The instance of a dead process is silent for a while before it is removed, unless its
-        # checks have failed too. No rival can have been at this replica's own address.
+        # The instance of a dead process is suspect for a while before it is removed, unless its
+        # checks have failed too. No duplicate can have been at this replica's own address.
         has_vanished = record is None and self._live_since_s is not None
         if has_vanished and not self._is_own_address:
             self._has_duplicate = True
@@ -75,7 +74,7 @@ class Claim:
         self.note_outage()
 
     def note_outage(self) -> None:
-        """Start measuring again, because a returning registry gives every occupant a new lease."""
+        """Start measuring again, because a returning registry gives every instance a new lease."""
         self._live_since_s = None
         self._gone_since_s = None
 

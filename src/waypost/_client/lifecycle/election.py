@@ -6,8 +6,8 @@ The workers choose one of them with file locks (see ``workers``). The registrar 
 A stopping worker cannot know whether the whole server is shutting down or only that worker is being
 replaced. The worker therefore waits briefly, and then does one of two things:
 
-- If other workers are still serving, it *hands over*: the instance stays registered, and one of
-  them becomes the registrar if this worker was.
+- If other workers are still serving, the instance stays registered, and one of them becomes the
+  registrar if this worker was.
 - Otherwise, it ends the instance. Only a registrar can do that, so the worker first becomes the
   registrar, unless another stopping worker ends the instance in the meantime.
 """

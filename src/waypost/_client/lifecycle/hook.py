@@ -1,8 +1,8 @@
 """The hook of an application: its service name, its settings and its request meter.
 
-The user adds a hook *in code* by wrapping one application. Otherwise, Waypost patches the server
-library, which adds an *automatic hook* with the name that ``waypost run`` or ``waypost.instrument``
-has given.
+The user can add a hook by wrapping one application in the code. Otherwise, Waypost patches the
+server library, which adds a hook automatically, with the name that ``waypost run`` or
+``waypost.instrument`` has given.
 """
 
 import gc

@@ -7,7 +7,7 @@ Kubernetes. After ``stop``, it drains the instance, stops the server and deregis
 A drain has three steps, so that no call fails:
 
 1. The registry tells the consumers to send no new calls to the instance.
-2. The server *lingers*: it keeps serving for a moment, for the calls that are already on their way.
+2. The server keeps serving for a moment, for the calls that are already on their way.
 3. The drain waits until the requests in flight have finished, or until its time is up.
 
 Problems with the registry never stop a server, and delay its shutdown only briefly.

@@ -421,8 +421,8 @@ class ObservedServer(Server):
     def _update_replacement_wait(self, *, is_listening: bool) -> None:
         """Start or end the wait for a working worker, after which the server counts as down.
 
-        A worker is known to work once it is *settled*, which means that it has completed a request
-        or has not crashed at once. A server without observed workers only has to listen.
+        A worker is known to work once it has completed a request or has not crashed at once
+        (``is_settled``). A server without observed workers only has to listen.
         """
         is_unobserved = not self.selected
         has_settled_worker = any(worker.is_settled for worker in self.selected)

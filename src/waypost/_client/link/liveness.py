@@ -1,11 +1,11 @@
 """Decides when a client pings its node, and when the node counts as silent or dead.
 
 A node can hang, or a network can drop all packets, without closing the TCP connection. The client
-detects this by measuring the node's *silence*, which is the time since it last received data. The
-node chooses the two intervals in the handshake: ``ping_ms`` (1 s) and ``deadline_ms`` (5 s).
+detects this by measuring the time since it last received data. The node chooses the two intervals
+in the handshake: ``ping_ms`` (1 s) and ``deadline_ms`` (5 s).
 
-A connection is *busy* while the client expects data, and idle otherwise. The node pings an idle
-client every 3 s. An idle client waits for those pings instead of sending its own, so that its
+The times depend on whether the client is busy, and so expects data, or is idle. The node pings an
+idle client every 3 s. An idle client waits for those pings instead of sending its own, so that its
 process wakes up less often. If the last data arrives at 0 s, these are the times:
 
     busy    idle
@@ -14,10 +14,10 @@ process wakes up less often. If the last data arrives at 0 s, these are the time
     5 s     7.5 s   The client considers the node dead, and closes the connection.
 
 A request to the leader does not wait that long. If nothing arrives for 0.25 s, the client sends a
-ping, and after 0.5 s, the leader is *late*. That is too soon to tell a busy node from a failed one,
-so the client only asks another node whether the leader has been replaced (see ``node_search``).
-Nobody could answer such a question about a follower, so a follower is never late. Neither is a
-leader that has reported that it is overloaded.
+ping, and after 0.5 s, ``is_late`` becomes true. That is too soon to tell a busy node from a failed
+one, so the client only asks another node whether the leader has been replaced (see
+``node_search``). Nobody could answer such a question about a follower, so a follower is never late.
+Neither is a leader that has reported that it is overloaded.
 
 The client's own process can stall too, and then does not read the node's data. The time by which a
 periodic check runs late therefore does not count as silence.

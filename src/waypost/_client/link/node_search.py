@@ -1,7 +1,7 @@
 """Connects to another node while the client's current connection is still open.
 
 A client wants to leave its node if the node is stopping, is silent or keeps returning errors, or if
-another node was recommended to balance the load. The client then *searches* for a node that has a
+another node was recommended to balance the load. The client then searches for a node that has a
 leader. The connection to that node becomes the successor of the current one.
 
 Searches fail for as long as the cluster has no quorum, and their TLS handshakes load the nodes that

@@ -1,6 +1,6 @@
 """Limit the share of a process that probes take, by making them wait for their turn.
 
-Probes start in *rounds*, each of which has the same budget. The rounds grow longer while the event
+Probes start in rounds, each of which has the same budget. The rounds grow longer while the event
 loop uses more than half of a core, or runs late. Missed rounds are not made up.
 """
 

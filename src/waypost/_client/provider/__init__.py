@@ -1,9 +1,8 @@
 """Registers instances and keeps them registered.
 
-A client keeps the *desired state* of its instances: what it wants the registry to store. A command
-is *due* while the registry has not acknowledged the desired state of its instance. An ATTACH
-request attaches the client's session on the current connection. Traffic on that connection then
-renews the lease.
+A client keeps the desired state of its instances, and a command is due for each one whose state the
+registry has not acknowledged. An ATTACH request attaches the client's session on the current
+connection. Traffic on that connection then renews the lease.
 
 ``Registry.register`` takes this path:
 
