@@ -6,10 +6,10 @@ earlier entries, after which the members of earlier epochs may shut down. All ep
 share a random id, the *lineage*.
 
 Each member of an epoch runs a *core*, the state machine of Raft, Multi-Paxos, a single node, or an
-*external log* that etcd stores. Any other node is a *learner*, which copies the committed entries
-and never counts toward a quorum. A *ballot* identifies one attempt to lead (a term in Raft), and a
-*promise* is a vote for a ballot. The *hard state* is the ballots and flags that must survive a
-restart.
+external log that etcd stores. Any other node is a learner, which copies the committed entries and
+never counts toward a quorum. For both protocols, the code uses the words of Paxos: a *ballot* is
+Raft's term, and a *promise* is its vote. ``HardState`` has the ballots and flags that must survive
+a restart.
 
 ``core`` has the cores, and ``epochs.member`` runs one after the other. Neither performs I/O or
 reads a clock. The ``driver`` executes their output, and ``storage`` has the files.

@@ -7,9 +7,9 @@ implementation. Read ``raft`` or ``paxos`` alongside the respective paper. Both 
 ``log`` in memory and the ``journal`` of its disk writes. ``repair`` handles a disk that has lost
 data.
 
-A follower's *match index* is the index up to which its log equals the leader's log. Heartbeats are
-numbered in *rounds*. The *accepted* ballot is that of the last Paxos leader with which a member
-synchronized its log.
+As in Raft, a follower's ``match`` is the index up to which its log equals the leader's log. A
+heartbeat's ``round`` is its number. In Paxos, ``accepted`` is the ballot of the last leader with
+which a member synchronized its log.
 
 Four indexes describe a node's progress: ``last`` is the end of its log, ``durable`` is the last
 entry on its disk, ``commit`` is the last entry known to be committed, and ``applied`` is the last

@@ -1,9 +1,9 @@
 """The interface between a consensus core and its driver, and the guarantees of both.
 
 A core is a state machine without I/O, like RawNode in etcd-io/raft. Its methods accept inputs, and
-``ready`` returns the work for the driver. The core contains the *durability gate*: it holds back
-any message that depends on an unfinished write until ``persisted`` is called. The driver may
-therefore send everything in ``Ready.send`` immediately.
+``ready`` returns the work for the driver. The core itself holds back any message that depends on an
+unfinished write until ``persisted`` is called. The driver may therefore send everything in
+``Ready.send`` immediately.
 
 The driver guarantees:
 
@@ -19,15 +19,17 @@ The driver guarantees:
 
 The core guarantees:
 
-* G1: *Gate.* No message is sent until the state that it reports is durable. A vote or promise waits
-  for ``promised``, and an ack waits for the entries up to its match index. Appends, heartbeats and
-  commit notices report no durable state. A leader counts its own log only up to ``durable``.
+* G1: *Durability.* No message is sent until the state that it reports is durable. A vote or promise
+  waits for ``promised``, and an ack waits for the entries up to its match index. Appends,
+  heartbeats and commit notices report no durable state. A leader counts its own log only up to
+  ``durable``.
 * G2: *Order within a write.* Truncation precedes the entries, and the entries precede the accepted
   ballot. A write is one atomic batch on disk, so this order is only a second safeguard. A change to
   ``hard.commit`` alone never requires a sync.
 * G3: *Determinism.* The same ``Boot``, settings, random numbers and inputs produce byte-identical
   output. A core never reads a clock, calls ``hash`` or iterates over a set.
-* G4: *Exactly one result* is returned for each call to ``propose``, ``seal`` and ``read``.
+* G4: *One result.* Exactly one result is returned for each call to ``propose``, ``seal`` and
+  ``read``.
 * G5: ``durable <= last`` and ``snap.index <= applied <= commit <= last``. The values promised,
   commit, applied and seq never decrease. A leader's commit index may exceed its own ``durable`` if
   the other members form a quorum, but no snapshot is taken above ``durable``.

@@ -6,10 +6,10 @@ entries to ``entry`` in order. The core keeps a copy of the log in memory, and o
 has one. Indexes, ballots and checksums are identical on all members, so the next epoch can continue
 from this copy as it would from any other log.
 
-Every member may append. That includes the *opening entry*, the empty batch with which every epoch
-starts, so a member's proposal of it is refused if the log already has it. Because there is no
-leader, members periodically broadcast their last index. A member needs this to check that the next
-epoch's members are up before it seals the log.
+Every member may append. That includes the empty entry that opens every epoch, so a member's
+proposal of it is refused if the log already has it. Because there is no leader, members
+periodically broadcast their last index. A member needs this to check that the next epoch's members
+are up before it seals the log.
 
 Invariants: Every entry in the log is committed. All entries of the epoch have the ballot ``(epoch,
 1, 0)``, which belongs to no node. No entry follows the Seal, so a proposal that is missing at that

@@ -7,7 +7,7 @@ on disk (guarantees G6 and G7 in ``contract``).
 An ack is sent only when it carries new information, which for most appends is as soon as they are
 durable. If an ack is lost, the next heartbeat triggers another. The methods only mark an ack as
 due, and ``flush`` sends it. A due ack waits until the verified entries are on disk, unless it is
-also *urgent*, as is the response to a heartbeat or the rejection of an append.
+urgent, like the response to a heartbeat or the rejection of an append.
 
 An ack normally counts toward the leader's quorum, and thereby promises not to follow an older
 leader. That promise must first be on disk, as part of the hard state.

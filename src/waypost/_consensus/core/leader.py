@@ -46,10 +46,10 @@ _SNAPSHOT_TIMEOUT = 4
 class Progress:
     """The leader's view of one peer's replication progress.
 
-    There are three states, as in the ``tracker`` package of etcd-io/raft. While *probing*, the
-    leader sends one append at a time until it finds the last common entry. While *streaming*, it
-    pipelines appends up to the window size. While ``snapshot_index`` is nonzero, it waits for an
-    out-of-band snapshot transfer. Otherwise, ``is_probing`` selects between the first two states.
+    There are three states, as in the ``tracker`` package of etcd-io/raft. While probing, the leader
+    sends one append at a time until it finds the last common entry. While streaming, it pipelines
+    appends up to the window size. While ``snapshot_index`` is nonzero, it waits for an out-of-band
+    snapshot transfer. Otherwise, ``is_probing`` selects between the first two states.
 
     ``match < next`` always holds. ``match`` never decreases unless the peer reports data loss.
     """

@@ -4,17 +4,17 @@ Sources: Haridi, Kroll and Carbone, "Lecture Notes on Leader-based Sequence Paxo
 OmniPaxos, EuroSys 2023. Both build on Lamport, "Paxos Made Simple", 2001. The code shared with Raft
 is in ``roles``, ``leader`` and ``follower``.
 
-An acceptor stores a promised ballot, the log, and one accepted ballot *for the whole log*. The
+An acceptor stores a promised ballot, the log, and one accepted ballot for the whole log. The
 paper's prepare (1a) is ``Prepare``, promise (1b) is ``Promise``, accept (2a) and decide are
 ``Append``, and accepted (2b) is ``Ack``. A promise includes the acceptor's log suffix if that log
 is more recent than the candidate's.
 
 A real prepare is preceded by a pre-vote, which is a ``Prepare`` with the flag ``pre``.
 
-An acceptor acknowledges entries only after its log is *synchronized* in the current ballot, which
-means that it has all entries that the proposer took over when it was elected. At that point, all
-unverified entries are trimmed. Otherwise, stale entries would count as accepted in the new ballot,
-and the next proposer would prefer that longer log.
+An acceptor acknowledges entries only after it has synchronized its log in the current ballot, and
+so has all entries that the proposer took over when it was elected. At that point, all unverified
+entries are trimmed. Otherwise, stale entries would count as accepted in the new ballot, and the
+next proposer would prefer that longer log.
 """
 
 from msgspec.structs import replace

@@ -1,10 +1,10 @@
 """Track pending proposals, so that each gets exactly one result.
 
-A proposal's result is *committed* once its entry is committed. When a leader steps down, its
-pending proposals become *orphans*. The next leader may commit or replace them, and only the entry
-that is finally committed at the index shows which happened. Local truncation proves nothing,
-because another log may still contain the entry. An orphan therefore waits until its index is
-committed, and its result is *unknown* if that takes too long.
+A proposal succeeds once its entry is committed. When a leader steps down, its pending proposals are
+orphaned. The next leader may commit or replace them, and only the entry that is finally committed
+at the index shows which happened. Local truncation proves nothing, because another log may still
+contain the entry. An orphan therefore waits until its index is committed, and its result is unknown
+if that takes too long.
 
 ``_waiting`` is sorted by index, and a proposal is never both waiting and orphaned.
 """

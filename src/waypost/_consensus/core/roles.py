@@ -1,6 +1,6 @@
 """Elections and the transitions between follower, candidate and leader.
 
-1. When a follower's election timer expires, the follower starts a *pre-vote*. It asks whether the
+1. When a follower's election timer expires, the follower starts a pre-vote. It asks whether the
    peers would vote for it, which changes nothing on their side. Peers that still hear from a
    healthy leader decline, so a disconnected member cannot disrupt the cluster (Ongaro's thesis,
    section 9.6).

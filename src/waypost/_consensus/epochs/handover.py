@@ -2,11 +2,11 @@
 
 A handover has three steps:
 
-1. The node *leaves* its epoch when it has committed the Seal or when a peer announces a newer
-   epoch. It stops its core and keeps the entries as a learner log. The new epoch is now
-   ``known.coming`` (``_leave_for``).
+1. The node leaves its epoch when it has committed the Seal or when a peer announces a newer epoch.
+   It stops its core and keeps the entries as a learner log. The new epoch is now ``known.coming``
+   (``_leave_for``).
 2. It fetches the entries that it lacks, up to the Seal before the new epoch (``append_fetched``).
-3. It *starts* the new epoch, which becomes ``known.started``. One atomic write removes the entries
+3. It starts the new epoch, which becomes ``known.started``. One atomic write removes the entries
    after the Seal and records the epoch. A member of that epoch creates a new core (``_try_start``).
 
 Invariants:
@@ -300,7 +300,7 @@ class Handover:
         self._known.coming = None
         self._outbox.status_is_due = True
         self._log.write(Write(self._log.next_seq, hard=hard, truncate=truncate_from, epoch=epoch))
-        # The outbox's gate holds back the new core's messages until this write is durable.
+        # The outbox holds back the new core's messages until this write is durable.
         self._outbox.close_gate()
         self._log.release_if_committed(epoch)
 

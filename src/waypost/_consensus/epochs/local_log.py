@@ -330,7 +330,7 @@ class LocalLog:
         done = requests.take_results(core, self.now, ready.done) if ready.done else ()
         entries = self._deliver_committed() if self.delivered < self.commit else ()
 
-        # The outbox's gate holds the messages back until the start of the epoch is durable.
+        # The outbox holds the messages back until the start of the epoch is durable.
         send = self._outbox.pass_gate(self._envelopes.wrap(ready.send)) if ready.send else ()
         reads = requests.take_reads(self.delivered) if requests.has_confirmed else ()
         reads_failed = requests.failed(ready.reads_failed) if ready.reads_failed else ()

@@ -6,11 +6,11 @@ the batch was written. The meaning of damage depends on whether it lies in the s
 * Damage in the synced part hit data that was once durable. The affected entries are faulty. They
   are never dropped, and must be fetched from a peer. If a batch header is damaged, the batch is
   scanned for frames that are still readable.
-* Damage after the synced part is *torn* if it includes a sector that was never written. A crash
-  interrupted that write before it was reported as durable, so the log ends before the batch.
-* Any other damage after the synced part marks a *suspect disk*. A power loss cannot explain it (see
-  ``records``), and the bytes may have held acknowledged writes. A node cannot resolve this case
-  alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
+* Damage after the synced part is a torn write if it includes a sector that was never written. A
+  crash interrupted that write before it was reported as durable, so the log ends before the batch.
+* Any other damage after the synced part puts the disk itself in doubt. A power loss cannot explain
+  it (see ``records``), and the bytes may have held acknowledged writes. A node cannot resolve this
+  case alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
 
 ``replay`` rebuilds the log from the frames that this module accepts. Neither performs any I/O.
 """

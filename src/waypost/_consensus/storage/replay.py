@@ -1,8 +1,7 @@
 """Rebuild the log from the frames in its segments, batch by batch, tolerating damage.
 
-A *gap* is a run of unreadable bytes, which may have held any frames. An unreadable entry is never
-silently dropped. It is replaced by a placeholder and listed as faulty, so that the node fetches it
-from a peer.
+A gap of unreadable bytes may have held any frames. An unreadable entry is never silently dropped.
+It is replaced by a placeholder and listed as faulty, so that the node fetches it from a peer.
 
 A lost entry is easy to notice, because entries are numbered. A lost note is not, so each gap raises
 three doubts, which later frames can clear:

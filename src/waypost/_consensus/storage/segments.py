@@ -1,7 +1,7 @@
 """Name, read and write the segment files of the log.
 
-Batches are appended to the *active* segment. A *sealed* segment is an older one that is complete,
-and the *spare segment* is the file that will become the next active segment.
+Batches are appended to the active segment. The older segments are complete and sealed, and a spare
+file waits to become the next active segment.
 
 Segments are preallocated, so a full disk is detected while the next segment is prepared and never
 in the middle of a batch. A segment is renamed into place only after its header is durable, and no
