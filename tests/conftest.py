@@ -25,6 +25,14 @@ pytest_plugins = [
     "tests.support.access",
 ]
 
+# These modules make checks for their tests, so their failures should show the values too.
+pytest.register_assert_rewrite(
+    "tests.compat.across.system.hostile_tenant",
+    "tests.unit.consensus.core.timed_cluster",
+    "tests.unit.integrations.outcome_recorder",
+    "tests.unit.server.api.rest.event_streams",
+)
+
 LONGEST = (
     "interop/dns/test_outage.py",
     "system/deployment/systemd/test_tutorial.py",

@@ -10,7 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.compat.across.system.test_hostile_tenant import new_entrance, run_attacks
+from tests.compat.across.system.hostile_tenant import new_entrance, run_attacks
 from tests.support.access import act_for
 from tests.support.steps import StallMeter
 from tests.system.security.two_tenants import SUBJECTS

@@ -1,9 +1,15 @@
-"""Rollouts for tests that write a routing rule themselves."""
+"""Write a service's routing rule or call settings, and load a consumer's view of them."""
 
 from typing import Any
 
+import waypost
+from waypost._base.protocol.calls.call_settings import CallSettings
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._base.protocol.routing.rollout_plan import DURATION_MS_MAX, RolloutPlan
 from waypost._base.protocol.routing.rules import Rollout, RoutingRule
+from waypost._client.consumer.live_view import LiveView
 from waypost._server.app import Server
 
 
@@ -31,3 +37,13 @@ async def write_rule(server: Server, service: str, rule: RoutingRule) -> int:
         server.node.on_tick.remove(tick)
     before = server.node.catalog.routing_rules.get(service) or RoutingRule()
     return await server.features.routing.write(service, rule, before.revision)
+
+
+async def declare_calls(server: Server, calls: CallSettings | None) -> None:
+    files = Apply("git", {"orders": DeclaredService(calls=calls)})
+    await server.features.configuration.handle(ConfigurationRequest("apply", files))
+
+
+async def loaded_view(client: waypost.Registry, name: str) -> LiveView:
+    await (watch := client.watch(name)).ready()
+    return watch._queue.live_view

@@ -1,6 +1,7 @@
-"""In-process sites, connected by links that a test can cut."""
+"""In-process sites, connected by links that a test can cut, and the calls between them."""
 
 import contextlib
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,9 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.tcp import Relay, relay_to
 from waypost._server.api.dns.settings import DnsSettings
 from waypost.model import Record
+
+SPILLING = ("/v1/health/service/orders?passing", "orders.service.waypost")
+"""A path and a DNS name whose responses can contain another site's instances."""
 
 
 class SiteNetwork(contextlib.AsyncExitStack):
@@ -59,3 +63,28 @@ async def network(tmp_path: Path) -> AsyncIterator[SiteNetwork]:
 
 def ids(records: Iterable[Record]) -> list[str]:
     return sorted(record.instance.id for record in records)
+
+
+async def add(site: LocalServer, **versions: int) -> None:
+    """Register one instance for each version, whose id and host end with the given number."""
+    for version, number in versions.items():
+        await site.register("orders", str(number), host=f"127.0.0.{number}", version=version)
+
+
+async def split(site: LocalServer, **shares: float) -> None:
+    await site.features.routing.set_split("orders", shares)
+
+
+async def catch_up(site: LocalServer) -> None:
+    for name in site.registry.unfiltered.site_names[1:]:
+        await site.registry.unfiltered.at_site(name).barrier()
+
+
+async def watched(client: waypost.Registry, name: str) -> waypost.Service:
+    service = client.service(name, "weighted")
+    await service.ready()
+    return service
+
+
+def picks(service: waypost.Service, count: int = 200) -> Counter[str]:
+    return Counter(service.pick().id for _ in range(count))

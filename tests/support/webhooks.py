@@ -1,19 +1,27 @@
-"""A server that receives webhooks, and the reports that move a rollout forward."""
+"""A server that receives webhooks, and the rollouts that call them."""
 
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Any
 
+import pytest
 from aiohttp import web
 
+from tests.support.nodes import LocalServer, running_server, secured_config
+from tests.support.secured import allow
 from tests.support.waiting import wait_until
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficReport
+from waypost._base.protocol.routing.rollouts import RolloutAction, RolloutRequest, RolloutStatus
 from waypost._server.app import Server
+from waypost._server.registry.auth.principals import principal_of, using_principal
 from waypost.model import Instance
 
 SECRET = "s3cret"
 """A text in the URL and in every response, which no output may contain."""
+
+ROLLOUT_PATH = "/api/v1/rollouts/web"
 
 
 class Receiver:
@@ -82,3 +90,32 @@ async def good_calls(
     finally:
         task.cancel()
         await asyncio.wait([task])
+
+
+@pytest.fixture
+async def hook() -> AsyncIterator[Receiver]:
+    async with receiving() as receiver:
+        yield receiver
+
+
+@pytest.fixture
+async def secured(tmp_path: Path) -> AsyncIterator[LocalServer]:
+    """Start a secured node, on which an admin has deployed "web" and "mail"."""
+    async with running_server(secured_config(tmp_path / "node")) as server:
+        with using_principal(principal_of(server.node, await allow(server, "p", admin=True))):
+            for service in "web", "mail":
+                await deploy(server, service)
+        yield server
+
+
+async def act(server: LocalServer, action: RolloutAction = "status") -> RolloutStatus:
+    return await server.features.rollouts.handle(RolloutRequest("web", action))
+
+
+async def ended(server: LocalServer) -> RolloutStatus:
+    async def final_status() -> RolloutStatus | None:
+        return None if (status := await act(server)).is_active else status
+
+    status = await wait_until(final_status, "the rollout has ended")
+    assert status is not None
+    return status

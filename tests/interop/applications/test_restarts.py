@@ -1,30 +1,16 @@
 """Unmodified programs under ``waypost run`` are in the graph, and lose no call in a restart."""
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from tests.interop.applications.servers import FASTMCP, GRADIO, install, restart
 from tests.interop.deploy.llama import server_command, write_model
-from tests.support.downloads import from_conda, from_pypi
-from tests.support.namespaces import run_in_namespace
+from tests.support.downloads import from_conda
 
 pytestmark = pytest.mark.timeout(1500)  # A test may have to install its packages.
-
-
-def install(monkeypatch: pytest.MonkeyPatch, requirement: str) -> None:
-    directory = from_pypi(requirement)
-    monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
-    monkeypatch.setenv("PATH", str(directory / "bin"), prepend=os.pathsep)
-
-
-def restart(directory: Path, service: str, kind: str, *arguments: str) -> None:
-    """Run ``restart.py``. ``kind`` is "hook", "wrapper" or "sessions". ``run`` gets the rest."""
-    result = run_in_namespace(f"{__package__}.restart", directory, service, kind, *arguments)
-    print(result.out)
-    assert result.code == 0
 
 
 def test_datasette(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,30 +50,6 @@ def test_boto3_with_rclone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
     options = "serve s3 files --addr 0.0.0.0:8000 --auth-key user,secret --dir-cache-time 0"
 
     restart(tmp_path, "s3", "wrapper", "--", from_conda("rclone", "rclone"), *options.split())
-
-
-GRADIO = """
-import gradio, time
-
-def shout(text):
-    time.sleep(1.5)
-    return text.upper()
-
-demo = gradio.Interface(shout, "text", "text", api_name="shout")
-demo.queue(api_open=True).launch(server_name="0.0.0.0")
-"""
-FASTMCP = """
-import asyncio, fastmcp
-
-server = fastmcp.FastMCP("tools")
-
-@server.tool
-async def shout(text: str) -> str:
-    await asyncio.sleep(1.5)
-    return text.upper()
-
-server.run("http", host="0.0.0.0", stateless_http=True, show_banner=False)
-"""
 
 
 def test_gradio(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

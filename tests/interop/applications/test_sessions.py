@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.interop.applications.test_restarts import FASTMCP, GRADIO, install, restart
+from tests.interop.applications.servers import FASTMCP, GRADIO, install, restart
 
 pytestmark = pytest.mark.timeout(1500)  # A test may have to install its packages.
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import waypost
-from tests.interop.deploy.test_instrumented_servers import GUNICORN, INSTRUMENT, RUN, served
+from tests.interop.deploy.plain_servers import GUNICORN, INSTRUMENT, RUN, served
 from tests.support.downloads import from_pypi
 from tests.support.processes import run_process
 from tests.support.waiting import wait_until

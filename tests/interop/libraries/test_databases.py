@@ -1,21 +1,17 @@
 """Runs docs/integrations/databases.md with real servers, through a failover and an outage."""
 
 import asyncio
-import os
-import shutil
-import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
 
 from tests.interop.deploy.fleet import Fleet, empty_fleet
+from tests.interop.postgres import Postgres
 from tests.support.clients.program import Program
-from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.pages import Page
 from tests.support.waiting import wait_until
@@ -30,49 +26,6 @@ for line in sys.stdin:
         result = type(error).__name__
     print(json.dumps(result), flush=True)
 """
-
-
-class Postgres:
-    name, port, file = "postgres", 5432, "database.py"
-    no_primary = "PoolTimeout"
-    write = """
-def write(timeout=30):
-    with pool.connection(timeout) as connection:
-        connection.execute("CREATE TABLE IF NOT EXISTS items (); INSERT INTO items DEFAULT VALUES")
-        return connection.info.port
-"""
-
-    def __init__(self) -> None:
-        self.packages = [from_pypi("psycopg[binary]==3.3.11", "psycopg-pool==3.3.4")]
-        debian = os.pathsep.join(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
-        if not (program := shutil.which("postgres") or shutil.which("postgres", path=debian)):
-            pytest.skip("needs PostgreSQL (apt-get install postgresql)")
-        self.programs = Path(program).resolve().parent
-        # PostgreSQL refuses to run as root. Changing the user clears the parent-death signal.
-        nobody = "setpriv --reuid=65534 --regid=65534 --clear-groups --pdeathsig KILL"
-        self.prefix = f"{nobody if os.geteuid() == 0 else ''} {self.programs}/"
-
-    def command(self, documented: str) -> str:
-        return documented.replace(
-            "postgres -D postgres-data", f"{self.prefix}postgres -k . -D 8000"
-        )
-
-    async def start(self, fleet: Fleet, port: int, primary: int | None) -> None:
-        fleet.folder.chmod(0o777)
-        if primary is None:
-            self._run(fleet, f"initdb -D {port} -U postgres --no-sync")
-        else:
-            source = f"-h 127.0.0.1 -p {primary} -U postgres"
-            self._run(fleet, f"pg_basebackup -D {port} {source} -R -c fast --no-sync")
-        await fleet.start(port)
-        is_ready = [self.programs / "pg_isready", "-qh", "127.0.0.1", "-p", str(port)]
-        await wait_until(lambda: subprocess.call(is_ready) == 0)
-
-    def promote(self, fleet: Fleet, port: int) -> None:
-        self._run(fleet, f"pg_ctl promote -D {port}")
-
-    def _run(self, fleet: Fleet, command: str) -> None:
-        subprocess.run((self.prefix + command).split(), cwd=fleet.folder, check=True)
 
 
 class Redis:

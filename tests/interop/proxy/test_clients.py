@@ -3,19 +3,19 @@
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.interop.libraries.test_databases import Postgres
+from tests.interop.postgres import Postgres
 from tests.interop.proxy.scenarios import caller_command
+from tests.interop.proxy.wrapped_programs import Programs
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.downloads import conda_environment, from_pypi, installed
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.ports import free_port, free_ports
-from tests.support.processes import Cli, Process
+from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
 pytestmark = pytest.mark.timeout(600)  # A test may have to install its programs.
@@ -73,31 +73,6 @@ with pika.BlockingConnection(pika.URLParameters(os.environ["URL"])) as connectio
     channel.basic_publish("", "orders", b"tea")
     print(next(channel.consume("orders"))[2].decode())
 """
-
-
-class Programs(ExitStack):
-    """Starts programs under ``waypost run``. Leaving the block kills them."""
-
-    def __init__(self, cluster: SecuredCluster, directory: Path) -> None:
-        super().__init__()
-        self.cluster, self.cli = cluster, Cli(directory)
-
-    def serve(self, service: str, port: int, *arguments: str, **env: str) -> Process:
-        login = self.cluster.allow(f"{service}-{port}", "--register", service)
-        where = "--host", "127.0.0.1", "--port", str(port), "--drain", "2s"
-        server = self._run(login, service, *where, *arguments, **env)
-        server.expect(lambda: "Waypost registered" in server.err, "it registers", timeout_s=300)
-        return server
-
-    def call(self, url: str, *command: str, variable: str = "URL", **env: str) -> Process:
-        env[variable] = url
-        return self._run(self.cluster.shop, "--upstream", variable, "--", *command, **env)
-
-    def _run(self, login: str, *arguments: str, **env: str) -> Process:
-        options = {"cwd": self.cli.directory, "stdin": subprocess.PIPE, "own_group": True}
-        return self.enter_context(
-            self.cli.start("run", *arguments, server=login, env=env, **options)
-        )
 
 
 @pytest.fixture(scope="module")

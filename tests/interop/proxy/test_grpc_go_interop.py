@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.interop.proxy.test_clients import Programs
+from tests.interop.proxy.wrapped_programs import Programs
 from tests.support.clients.xds.programs import GRPC_GO
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.downloads import from_go

@@ -1,7 +1,6 @@
 """Tests for ``waypost apply``, ``diff`` and ``export`` on a secured node."""
 
 import json
-import tomllib
 from collections.abc import Iterator
 
 import httpx2
@@ -10,10 +9,10 @@ import pytest
 from tests.support.configurations import record_writes
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.ports import free_port
-from tests.support.processes import Cli, Result
+from tests.support.processes import Cli
 from tests.support.secured import bearer, connection_string_for
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
-from waypost._server.app import Server
+from tests.support.workload_logins import KEY, RULE, jwks, signed
+from tests.system.cli.secured_site import Site
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost._server.transport.allowed_addresses import ANYWHERE
@@ -32,31 +31,6 @@ operate = ["orders", "ads"]
 [identities.reviewer]
 viewer = true
 """
-
-
-class Site:
-    """A secured node, and commands that run as its operator or as an identity."""
-
-    def __init__(self, cli: Cli, server: Server) -> None:
-        self.cli, self.server = cli, server
-        self._strings = {"": connection_string_for(server)}
-
-    def run(self, *arguments: str, by: str = "") -> Result:
-        if by not in self._strings:
-            self._strings[by] = self.run("rotate", by, "--json").json["waypost"]
-        return self.cli.run(*arguments, server=self._strings[by])
-
-    def send(self, action: str, text: str, *options: str, by: str = "", file: str = "a") -> Result:
-        (path := self.cli.directory / f"{file}.toml").write_text(text)
-        return self.run(action, str(path), *options, by=by)
-
-    def apply(self, text: str, *options: str, by: str = "", file: str = "a") -> Result:
-        done = self.send("apply", text, *options, by=by, file=file)
-        assert done.code == 0, done.err
-        return done
-
-    def names(self, kind: str = "services", by: str = "") -> list[str]:
-        return list(tomllib.loads(self.run("export", by=by).out).get(kind, ()))
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ import pytest
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
 from tests.support.waiting import poll_until
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from tests.support.workload_logins import KEY, RULE, jwks, signed
 
 PERMANENT = "--host", "127.0.0.1", "--port", "1", "--ttl", "0"
 

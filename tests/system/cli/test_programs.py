@@ -14,7 +14,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 from tests.support.secured import bearer
 from tests.support.waiting import poll_until
-from tests.system.cli.test_apply import Site
+from tests.system.cli.secured_site import Site
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._server.features.applications import programs
 

@@ -6,7 +6,7 @@ import pytest
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli
 from tests.support.secured import bearer
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from tests.support.workload_logins import KEY, RULE, jwks, signed
 
 
 @pytest.mark.needs("consul")

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server
-from tests.unit.server.api.test_traffic import described
+from tests.support.traffic import described
 from waypost._base.protocol.reports.tally import Tally
 from waypost._base.protocol.reports.traffic import TrafficSource
 

@@ -8,8 +8,7 @@ from playwright.sync_api import expect
 from tests.support.browser import chromium, faults_of
 from tests.support.nodes import running_server
 from tests.support.routing import rejecting_rule, write_rule
-from tests.unit.server.api.test_traffic import described
-from tests.unit.server.features.diagnostics.test_routes import fail_on
+from tests.support.traffic import described, fail_on
 from waypost._base.protocol.native.commands import Deregister
 from waypost._cli import status
 from waypost._server.runtime.chunking import in_slices

@@ -2,7 +2,7 @@
 
 Usage: ``python -m tests.system.integrations.renamed MODULES ATTRIBUTE SCENARIO [ARGUMENT]``.
 ``MODULES`` is a prefix of module names, and ``SCENARIO`` is a function of
-``test_changed_libraries``.
+``renamed_scenarios``.
 """
 
 import asyncio
@@ -32,5 +32,5 @@ class Renamer(SourceFileLoader):
 
 sys.meta_path.insert(0, Renamer)
 logging.basicConfig(stream=sys.stdout, format="%(message)s")
-scenarios = import_module("tests.system.integrations.test_changed_libraries")
+scenarios = import_module("tests.system.integrations.renamed_scenarios")
 asyncio.run(getattr(scenarios, SCENARIO)(*ARGUMENTS))

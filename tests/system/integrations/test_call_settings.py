@@ -17,7 +17,7 @@ from tests.support.callers import caller
 from tests.support.nodes import LocalServer, server_in_thread
 from tests.support.processes import Cli
 from tests.support.replicas import replicas
-from tests.unit.server.api.test_call_settings import declare
+from tests.support.routing import declare_calls
 from waypost._base.protocol.calls.call_settings import CallSettings
 
 URL = "http://orders.waypost/"
@@ -75,7 +75,9 @@ def instance(name: str) -> Iterator[int]:
 
 
 async def test_argument_wins_and_the_report_names_each_source(server: LocalServer) -> None:
-    await declare(server, CallSettings(policy="affinity", key="caller", max_attempts=1, wait_ms=0))
+    await declare_calls(
+        server, CallSettings(policy="affinity", key="caller", max_attempts=1, wait_ms=0)
+    )
     balancer = waypost.Balancer(str(server.native_address), policy="round_robin", max_attempts=2)
     async with replicas("503") as servers, caller("httpx async", balancer) as call:
         for port in servers.ports:

@@ -17,7 +17,7 @@ import waypost
 from tests.support.grpc_replicas import grpc_replicas, grpc_streams
 from tests.support.provider_reports import provider_reports
 from tests.support.waiting import wait_until
-from tests.unit.integrations.test_traffic_counts import AttemptCounter
+from tests.unit.integrations.outcome_recorder import AttemptCounter
 from waypost._base.protocol.reports import tally
 from waypost._base.protocol.reports.attempt_keys import UNTIMED
 from waypost._client.calls.open_body import Frames

@@ -22,13 +22,8 @@ from tests.support.callers import CALLERS, Call, caller
 from tests.support.processes import run_process
 from tests.support.replicas import Replicas, replicas
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.integrations.test_patched_clients import (
-    URL,
-    client,
-    orders,
-    patch,
-    restore_libraries,  # noqa: F401  # pyright: ignore[reportUnusedImport]
-)
+from tests.unit.integrations.patched_clients import URL, client, orders, patch
+from tests.unit.integrations.patched_clients import restore_libraries as restore_libraries  # noqa: PLC0414
 from waypost.integrations._patches import UnsupportedVersionError
 from waypost.simple import ServiceConsumer, ServiceRegistry
 

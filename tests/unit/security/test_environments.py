@@ -1,48 +1,21 @@
 """Clients with the same grants share nothing across namespaces, including the unnamed one."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from itertools import permutations
-from pathlib import Path
-from typing import Any
 
 import dns.asyncquery
 import dns.message
 import pytest
 
 import waypost
-from tests.support.nodes import LocalServer, running_server, secured_config
-from tests.support.secured import allow, bearer, connection_string_for
+from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.unit.security.environments import NAMESPACES, Node
+from tests.unit.security.environments import node as node  # noqa: PLC0414
 from waypost._server.registry.auth.principals import origin_of, principal_of
 from waypost._server.transport.allowed_addresses import ANYWHERE
 
 pytestmark = pytest.mark.slow
-
-NAMESPACES = "", "a", "ab"
-
-
-class Node:
-    def __init__(self, server: LocalServer) -> None:
-        self.server, self.tokens = server, dict[str, str]()
-
-    async def send(self, who: str, request: str, status: int = 200, **body: Any) -> Any:
-        method, path = request.split()
-        headers = bearer(self.tokens[who])
-        response = await self.server.client.request(method, path, headers=headers, **body)
-        assert response.status_code == status, (who, request, response.text)
-        is_json = "json" in response.headers.get("content-type", "")
-        return response.json() if is_json else response.text
-
-
-@pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    async with running_server(secured_config(tmp_path), dns_port=0) as server:
-        node, grants = Node(server), dict.fromkeys(("register", "operate", "keys"), ("*",))
-        for name in NAMESPACES:
-            node.tokens[name] = await allow(server, f"in{name}", namespace=name, **grants)
-        node.tokens["admin"] = await allow(server, "root", admin=True)
-        yield node
 
 
 @pytest.mark.needs("consul")

@@ -1,14 +1,14 @@
 """A change of grants fails only the open requests that need a removed grant."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import administer, allow, bearer, connected
+from tests.unit.security.changing_grants import write_during_changes
 from waypost._base.protocol.access.identities import Grants
-from waypost._base.protocol.native.commands import PutIdentity
 from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
@@ -23,23 +23,6 @@ async def token(server: LocalServer) -> str:
 async def narrow(server: LocalServer, *names: str) -> None:
     grants = Grants(names, keys=names)
     await administer(server, "allow", "web", grants, replaces=True, anyway=True)
-
-
-async def write_during_changes(server: LocalServer, write: Callable[[], Awaitable[object]]) -> None:
-    """Repeat a write while the grants of the identity "web" keep changing."""
-    changes = [Grants(("web", f"unused-{number}"), keys=("*",)) for number in range(15)]
-
-    def change() -> None:
-        if changes:
-            # This is faster than a commit, so the retry of a write meets another change.
-            asyncio.get_running_loop().call_later(0.0002, change)
-            with using_principal(OperatorPrincipal(server.node.writes)):
-                server.registry.submit([PutIdentity("web", changes.pop(), b"", replaces=True)])
-
-    await write()
-    change()
-    while changes:
-        await write()
 
 
 @pytest.mark.parametrize("api", ["native", "http"])

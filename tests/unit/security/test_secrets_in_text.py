@@ -16,12 +16,12 @@ import waypost
 from tests.support.nodes import LocalServer
 from tests.support.paths import ROOT
 from tests.support.secured import connection_string_for
+from tests.unit.security.leaks import JWT, MALFORMED, OWN_TOKEN, REGISTRY, TOKEN, reveals
 from waypost._base.os.concealed import conceal, reveal
 from waypost._base.os.stderr_log import OneLine
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.connection_string import parse_connection_string, without_token
 from waypost._base.protocol.access.credentials import without_misplaced_secret
-from waypost._base.protocol.access.identities import token_of
 from waypost._base.protocol.native.wire import LoginToken
 from waypost._cli.main import run
 from waypost._client.link.connection import ClientOrigin, open_connection
@@ -29,15 +29,6 @@ from waypost._client.link.login import _read_jwt
 from waypost._client.settings.options import connect_options
 from waypost._server.pki.cluster_secret import read_cluster_secret
 from waypost.errors import Invalid, WaypostError, redacted
-
-TOKEN = token_of(bytes(range(100, 132)))
-OWN_TOKEN = "9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"
-JWT = "eyJhbGciOiJFUzI1NiIsInR5cCI6IkpXVCJ9.eyJzdWIiOiJzaG9wOm9yZGVycyJ9.c2lnbmF0dXJlLW9mLWl0"
-REGISTRY = "127.0.0.1:8300#" + "0" * 32
-
-
-def reveals(text: str, secret: str) -> bool:
-    return any(secret[at : at + 12] in text for at in range(len(secret) - 11))
 
 
 def locals_in(error: BaseException | None) -> str:
@@ -116,21 +107,6 @@ def test_concealed_strings_stay_distinct_and_can_be_pickled() -> None:
     assert conceal("a") != conceal("b")
     assert len({conceal("a"), conceal(conceal("a")), conceal("b")}) == 2
     assert reveal(pickle.loads(pickle.dumps(conceal("a")))) == "a"
-
-
-MALFORMED = [
-    "static:a=127.0.0.1:1,{}@" + REGISTRY,
-    "static:a=127.0.0.1:1,jwt:{}@" + REGISTRY,
-    "{}@static:a=127.0.0.1:1",
-    "{}",
-    "{}#" + "0" * 32,
-    "@{}",
-    "127.0.0.1:1,{}",
-    "@{}@" + REGISTRY,
-    "http://{}@" + REGISTRY,
-    "consul://user:{}@127.0.0.1",
-    "'{}@" + REGISTRY + "'",
-]
 
 
 @pytest.mark.parametrize("secret", [TOKEN, OWN_TOKEN, JWT])

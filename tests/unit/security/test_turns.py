@@ -8,35 +8,13 @@ import pytest
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connected
 from tests.support.waiting import wait_until
+from tests.unit.security.turns import accounts as accounts  # noqa: PLC0414
 from waypost._base.net.host_port import split_host_port
 from waypost._base.protocol.native import wire
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.runtime.scheduler import Callback, Priority, Scheduler
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def accounts(monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """Leave time only for queued work, and return the accounts for which work is queued."""
-    queued, defer, iterate = list[str](), Scheduler.defer, Scheduler._iterate
-    is_iterating = [False]
-
-    def recording(
-        self: Scheduler, callback: Callback, priority: Priority = Priority.BULK, account: str = ""
-    ) -> None:
-        queued.extend(filter(None, [account]))
-        defer(self, callback, priority, account)
-
-    def iterating(self: Scheduler) -> None:
-        is_iterating[0] = True
-        iterate(self)
-        is_iterating[0] = False
-
-    monkeypatch.setattr(Scheduler, "defer", recording)
-    monkeypatch.setattr(Scheduler, "_iterate", iterating)
-    monkeypatch.setattr(Scheduler, "has_time", lambda _: is_iterating[0])
-    return queued
 
 
 async def test_pooled_request_waits_in_the_turn_of_its_token(

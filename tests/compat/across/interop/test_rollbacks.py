@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.eureka.interop.test_clients import CLIENTS, expect_instances
 from tests.support.clients.consul.programs import Traefik
+from tests.support.clients.eureka.programs import CLIENTS, expect_instances
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.processes import Cli
 

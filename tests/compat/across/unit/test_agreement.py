@@ -7,12 +7,10 @@ from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from typing import Any
 
-import grpc.aio
 import pytest
-from envoy.config.endpoint.v3 import endpoint_pb2
-from envoy.service.discovery.v3 import discovery_pb2
 
 import waypost
+from tests.compat.xds.unit.grpc_client import xds_weights
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.routing import lasting_rollout, write_rule
@@ -23,8 +21,6 @@ from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._compat.sync.backends.waypost import WaypostBackend
 from waypost._compat.sync.entries import copy_of
 from waypost._compat.sync.location import parse_location
-from waypost._compat.xds.resources import EDS
-from waypost._compat.xds.server import SERVICE
 from waypost.model import HEALTHS, Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos", "xds")]
@@ -55,19 +51,6 @@ async def deploy(server: LocalServer, name: str, ports: list[int], rng: random.R
     ]
     if rule := rng.choice(rules):
         await write_rule(server, name, rule)
-
-
-async def xds(server: LocalServer, name: str) -> Weights:
-    async with grpc.aio.insecure_channel(server.addresses["xds"]) as channel:
-        stream: Any = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
-        request = discovery_pb2.DiscoveryRequest(type_url=EDS, resource_names=[name])
-        await stream.write(request.SerializeToString())
-        (resource,) = discovery_pb2.DiscoveryResponse.FromString(await stream.read()).resources
-    return {
-        each.endpoint.address.socket_address.port_value: each.load_balancing_weight.value
-        for locality in endpoint_pb2.ClusterLoadAssignment.FromString(resource.value).endpoints
-        for each in locality.lb_endpoints
-    }
 
 
 async def picks(registry: waypost.Registry, name: str) -> Weights:
@@ -105,7 +88,7 @@ async def compare(
             for each in traefik["loadBalancer"]["servers"]
         },
         "DNS": {each.rdata.port: each.rdata.weight for each in srv},
-        "xDS": await xds(server, name),
+        "xDS": await xds_weights(server, name),
         "Python": await picks(registry, name),
     }
     eureka = (await get(f"/eureka/apps/{name}"))["application"]["instance"]

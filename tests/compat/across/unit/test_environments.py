@@ -11,8 +11,8 @@ import pytest
 from tests.support.paths import ROOT
 from tests.support.secured import allow
 from tests.support.waiting import TIMEOUT_S
-from tests.unit.security.test_environments import NAMESPACES, Node
-from tests.unit.security.test_environments import node as node  # noqa: PLC0414
+from tests.unit.security.environments import NAMESPACES, Node
+from tests.unit.security.environments import node as node  # noqa: PLC0414
 from waypost._compat.eureka.catalog_view import CatalogView
 from waypost._compat.eureka.encoding import Form
 

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import bearer
-from tests.unit.server.api.test_maintenance import REST, health, restart, send
+from tests.unit.server.api.maintenance import REST, health, restart, send
 from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._base.protocol.access.identities import Grants
 

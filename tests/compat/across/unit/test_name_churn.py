@@ -10,7 +10,6 @@ from benchmarks.soak import rounds
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
-from tests.unit.server.api.test_name_churn import ROUNDS
 from waypost._base.protocol.native.commands import Deregister, Register
 from waypost._compat.nacos import host_list
 from waypost._server.api.dns import reply_cache
@@ -28,6 +27,7 @@ pytestmark = [
     pytest.mark.open_registry("A secured node keeps a bounded list of its clients' needs."),
 ]
 
+ROUNDS = 20
 LEAK_MIN = ROUNDS // 2
 
 

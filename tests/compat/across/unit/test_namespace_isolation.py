@@ -19,7 +19,7 @@ import grpc
 import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
-from tests.compat.across.system.test_hostile_tenant import http_operations
+from tests.compat.across.system.hostile_tenant import http_operations
 from tests.support.dns_client import DnsClient
 from tests.support.frame_kinds import FRAME_KINDS, REQUEST_KINDS
 from tests.support.nacos_peer import Peer as NacosPeer

@@ -15,8 +15,8 @@ from tests.support.clients.xds.reports import (
     locality,
 )
 from tests.support.secured import administer, allow, bearer
-from tests.unit.server.api.test_namespaces import HOSTS, Node
-from tests.unit.server.api.test_namespaces import node as node  # noqa: PLC0414
+from tests.unit.server.api.namespaced_node import HOSTS, Node
+from tests.unit.server.api.namespaced_node import node as node  # noqa: PLC0414
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("consul", "eureka", "nacos", "xds")]
 

@@ -12,7 +12,7 @@ from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
-from tests.unit.server.api.test_preference import deploy
+from tests.unit.server.api.split_versions import deploy
 from waypost._base.protocol.native.commands import Deregister, Register
 from waypost._compat.xds.endpoints import (
     localities_of,

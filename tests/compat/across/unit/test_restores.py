@@ -5,13 +5,10 @@ from unittest.mock import Mock
 import dns.rcode
 import pytest
 
-from tests.support.dig import dig
+from tests.support.dig import dig, hosts
 from tests.support.nodes import LocalServer
-from tests.support.sites import SiteNetwork
-from tests.unit.server.registry.sites.test_apis import hosts
-from tests.unit.server.registry.sites.test_splits import picks, split, watched
-from tests.unit.server.registry.test_restores import CONSUL, DNS, lease, mark, records, unconfirmed
-from tests.unit.server.registry.test_restores import server as server  # noqa: PLC0414
+from tests.support.sites import SiteNetwork, picks, split, watched
+from tests.unit.server.registry.restores import CONSUL, DNS, lease, mark, records, unconfirmed
 from waypost._compat.xds.streams import XdsStreams
 from waypost._server.registry import restores
 from waypost.errors import Unavailable
@@ -21,6 +18,11 @@ pytestmark = [
     pytest.mark.virtual_time,
     pytest.mark.needs("consul", "eureka", "nacos"),
 ]
+
+
+@pytest.fixture
+def server_options() -> dict[str, int]:
+    return {"dns_port": 0}
 
 
 async def test_eureka_and_nacos_heartbeats_confirm_instances(server: LocalServer) -> None:

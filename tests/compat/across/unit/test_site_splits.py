@@ -8,17 +8,9 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 from tests.compat.consul.unit.blocking import index_of
-from tests.support.sites import SiteNetwork
+from tests.support.dig import hosts
+from tests.support.sites import SPILLING, SiteNetwork, add, catch_up, picks, split, watched
 from tests.support.waiting import wait_until
-from tests.unit.server.registry.sites.test_apis import hosts
-from tests.unit.server.registry.sites.test_splits import (
-    SPILLING,
-    add,
-    catch_up,
-    picks,
-    split,
-    watched,
-)
 from waypost._compat.xds.resources import EDS
 from waypost._compat.xds.server import SERVICE
 

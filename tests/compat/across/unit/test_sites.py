@@ -11,13 +11,12 @@ from envoy.config.endpoint.v3.endpoint_pb2 import ClusterLoadAssignment
 from envoy.service.discovery.v3.discovery_pb2 import DiscoveryRequest, DiscoveryResponse
 
 from tests.compat.consul.unit.blocking import index_of
-from tests.support.dig import dig
+from tests.support.dig import dig, hosts
 from tests.support.nacos_peer import Peer, ports
 from tests.support.nodes import LocalServer
 from tests.support.sites import SiteNetwork
 from tests.support.waiting import wait_until
 from tests.unit.server.api.containers import sizes
-from tests.unit.server.registry.sites.test_apis import hosts
 from waypost._compat.consul import spill_over
 from waypost._compat.consul.blocking_queries import Waits
 from waypost._compat.xds.resources import EDS

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.compat.across.unit.test_agreement import xds
+from tests.compat.xds.unit.grpc_client import xds_weights
 from tests.support.dns_client import DnsClient
 from tests.support.nodes import LocalServer
 from waypost._base.protocol.routing.weights import effective_weight, with_effective_weight
@@ -92,7 +92,7 @@ async def test_apis_show_the_warning_weight(server: LocalServer) -> None:
         {each["port"]: int(each["metadata"]["weight"]) for each in nacos},
         {each["port"]["$"]: int(each["metadata"]["weight"]) for each in eureka},
         {each.rdata.port: each.rdata.weight / 256 for each in srv},
-        await xds(server, "web"),
+        await xds_weights(server, "web"),
     ]
     assert shown == [{1: 100, 2: 25}] * len(shown)
     assert [each["Weights"] for each in consul] == [weights, weights]

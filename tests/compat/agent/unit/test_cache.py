@@ -1,6 +1,5 @@
 """Tests for the bounds and the file of an agent's cache."""
 
-import errno
 import time
 from pathlib import Path
 from typing import Any
@@ -9,16 +8,13 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
+from tests.compat.agent.unit.faults import fill_disk
 from waypost._compat.agent import cache
 from waypost._compat.agent.cache import DNS_TOKEN_KEY, FILE, Cache, Entry
 from waypost._server.pki import private_files
 from waypost._server.tenants import account_at
 
 pytestmark = pytest.mark.slow
-
-
-def fill_disk(*_: object) -> None:
-    raise OSError(errno.ENOSPC, "No space left on device")
 
 
 def entry(owner: bytes, subject: bytes, **fields: Any) -> Entry:

@@ -12,9 +12,9 @@ from tests.support.secured import (
     connection_string_for,
 )
 from tests.support.waiting import wait_until
-from tests.unit.server.features.access.test_workload_logins import OTHER_KEY, signed
-from tests.unit.server.features.access.test_workload_logins import node as node  # noqa: PLC0414
-from tests.unit.server.features.access.test_workload_logins import rule as rule  # noqa: PLC0414
+from tests.support.workload_logins import OTHER_KEY, signed
+from tests.support.workload_logins import node as node  # noqa: PLC0414
+from tests.support.workload_logins import rule as rule  # noqa: PLC0414
 from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._compat.agent import consul
 from waypost._server.app import Server

@@ -10,11 +10,12 @@ import pytest
 from msgspec.structs import replace
 
 from tests.compat.agent.running import RunningAgent, running
+from tests.compat.agent.unit.faults import TOKEN, allow_briefly, expire, through
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from tests.support.workload_logins import KEY, RULE, jwks, signed
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.access.credentials import SECRET_BYTES
 from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
@@ -30,8 +31,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("no_hold")]
 
 HOST = "127.0.0.2"
 PATH = "health/service/web"
-LIFETIME_MS = 3_600_000
-TOKEN = "0123456789abcdef" * 4
 
 
 @pytest.fixture
@@ -40,21 +39,6 @@ async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
         body, headers = {"Name": "web", "Address": HOST}, bearer(await allow(server, "web"))
         await server.request("/v1/agent/service/register", method="PUT", json=body, headers=headers)
         yield server
-
-
-def through(relay: Relay, server: LocalServer, token: str) -> str:
-    return connection_string_for(server, token).replace(server.native_address, relay.address)
-
-
-async def allow_briefly(server: LocalServer, name: str, grants: Grants) -> None:
-    await administer(server, "allow", name, grants, sha256_of(TOKEN), LIFETIME_MS)
-
-
-async def expire(server: LocalServer) -> None:
-    node = server.node
-    now_ns = node.clock()
-    node.writes.cluster_clock.follow(node.writes.cluster_ms(now_ns) + LIFETIME_MS, now_ns)
-    await wait_until(lambda: node.catalog.identities.by_expired_hash, "the token expires")
 
 
 async def look_up(agent: RunningAgent, token: str) -> None:

@@ -15,7 +15,7 @@ import pytest
 from dns.rcode import NOERROR, NXDOMAIN
 
 from tests.compat.agent.running import RunningAgent, running
-from tests.compat.agent.unit.test_cache import fill_disk
+from tests.compat.agent.unit.faults import cut, fill_disk
 from tests.support.nodes import LocalServer, running_server
 from tests.support.sites import SiteNetwork
 from tests.support.tcp import Relay, relay_to
@@ -59,11 +59,6 @@ async def hosts(agent: RunningAgent, path: str = PATH) -> list[str]:
     ]
     assert await agent.lookup(NAME) == (found or "NXDOMAIN")
     return found
-
-
-async def cut(relay: Relay, agent: RunningAgent) -> None:
-    relay.cut()
-    await agent.wait_for_sync(is_in_sync=False)
 
 
 async def first_records(agent: RunningAgent, name: str, count: int) -> Counter[str]:

@@ -8,7 +8,7 @@ import httpx2
 import pytest
 
 from tests.compat.agent.running import RunningAgent, running
-from tests.compat.agent.unit.test_xds import refusal, resolve
+from tests.compat.agent.unit.xds_client import refusal, resolve
 from tests.support.nodes import running_server
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import wait_until

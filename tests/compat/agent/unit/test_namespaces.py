@@ -11,8 +11,8 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 
 from tests.compat.agent.running import RunningAgent, running
-from tests.compat.agent.unit.test_logins import through
-from tests.compat.agent.unit.test_xds import client_of, cut
+from tests.compat.agent.unit.faults import cut, through
+from tests.compat.agent.unit.xds_client import client_of
 from tests.compat.xds.unit.grpc_client import ports
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow

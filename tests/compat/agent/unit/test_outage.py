@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.compat.agent.running import RunningAgent, running
+from tests.compat.agent.unit.faults import cut
 from tests.support.nodes import LocalServer, running_server
 from tests.support.tcp import Relay
 from tests.support.waiting import wait_until
@@ -25,11 +26,6 @@ TTL = {"TTL": "10m"}
 async def agent(relay: Relay) -> AsyncIterator[RunningAgent]:
     async with running(relay.address) as agent:
         yield agent
-
-
-async def cut(relay: Relay, agent: RunningAgent) -> None:
-    relay.cut()
-    await agent.wait_for_sync(is_in_sync=False)
 
 
 async def statuses(server: LocalServer) -> dict[str, str]:

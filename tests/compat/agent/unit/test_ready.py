@@ -5,11 +5,12 @@ import pytest
 from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer
 from tests.support.tcp import relay_to
-from tests.unit.server.api.test_ready import PATH
 from waypost._base.protocol.routing.readiness import REASONS
 from waypost._compat.agent import forwarding
 
 pytestmark = pytest.mark.slow
+
+PATH = "/api/v1/ready/orders"
 
 
 async def test_agent_applies_its_namespace_and_caches_nothing(

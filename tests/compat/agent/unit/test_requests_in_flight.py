@@ -8,7 +8,7 @@ import pytest
 from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer, secured_config
 from tests.support.secured import allow, connection_string_for
-from tests.unit.security.test_requests_in_flight import write_during_changes
+from tests.unit.security.changing_grants import write_during_changes
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 

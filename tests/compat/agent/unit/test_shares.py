@@ -15,6 +15,7 @@ from dns.message import from_wire, make_query, make_response
 from dns.rrset import from_text
 
 from tests.compat.agent.running import RunningAgent, running
+from tests.compat.agent.unit.faults import cut
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow, connection_string_for
 from tests.support.tcp import Relay
@@ -108,11 +109,6 @@ async def add_checks(
     agent: RunningAgent, name: str, token: str, count: int = 1, **more: Any
 ) -> None:
     await agent.register(name, token=token, Checks=[PROBE | {"Name": name} | more] * count)
-
-
-async def cut(relay: Relay, agent: RunningAgent) -> None:
-    relay.cut()
-    await agent.wait_for_sync(is_in_sync=False)
 
 
 async def hold_queries(

@@ -3,8 +3,8 @@
 import pytest
 
 from tests.support.check_targets import hangs, ok, target
-from tests.unit.server.features.checks.test_silent_agents import Machines
-from tests.unit.server.features.checks.test_silent_agents import machines as machines  # noqa: PLC0414
+from tests.unit.server.features.checks.reporting_machines import Machines
+from tests.unit.server.features.checks.reporting_machines import machines as machines  # noqa: PLC0414
 from waypost._base.protocol.health_checks import Check, by_agent
 from waypost._base.protocol.native.agent_wire import AgentReport, AgentResults
 from waypost._compat.agent.checks import LocalChecks

@@ -8,10 +8,9 @@ from tests.compat.agent.running import running
 from tests.support.nodes import LocalServer
 from tests.support.secured import allow, bearer, connection_string_for
 from tests.support.waiting import wait_until
-from tests.support.webhooks import SECRET, Receiver
-from tests.unit.server.features.rollouts.test_webhooks import PATH, ended
-from tests.unit.server.features.rollouts.test_webhooks import hook as hook  # noqa: PLC0414
-from tests.unit.server.features.rollouts.test_webhooks import secured as secured  # noqa: PLC0414
+from tests.support.webhooks import ROLLOUT_PATH, SECRET, Receiver, ended
+from tests.support.webhooks import hook as hook  # noqa: PLC0414
+from tests.support.webhooks import secured as secured  # noqa: PLC0414
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -25,7 +24,7 @@ async def test_secrets_in_urls_reach_no_agent(
     hook.status, body = 500, {"version": "2", "check_url": hook.url, "notify_url": hook.url}
     async with running(machine) as agent:
         await agent.get("health/service/web", token=admin)
-        await secured.request(PATH, method="PUT", json=body, headers=bearer(admin))
+        await secured.request(ROLLOUT_PATH, method="PUT", json=body, headers=bearer(admin))
         await ended(secured)
         await wait_until(lambda: "'rolled_back' of the rollout of web." in caplog.text)
 

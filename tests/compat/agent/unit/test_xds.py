@@ -4,21 +4,18 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 
-import grpc
-import grpc.aio
 import pytest
-from envoy.service.discovery.v3 import discovery_pb2
 
 from tests.compat.agent.running import RunningAgent, running
-from tests.compat.agent.unit.test_logins import TOKEN, allow_briefly, expire, through
+from tests.compat.agent.unit.faults import TOKEN, allow_briefly, cut, expire, through
+from tests.compat.agent.unit.xds_client import client_of, refusal, resolve
+from tests.compat.xds.unit.drains import LONG_MS, begin_drain
 from tests.compat.xds.unit.grpc_client import ports
-from tests.compat.xds.unit.test_drains import LONG_MS, begin_drain
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, allow, subject
 from tests.support.tcp import Relay
-from tests.support.waiting import TIMEOUT_S, wait_until
+from tests.support.waiting import wait_until
 from waypost._base.net.host_port import split_host_port
 from waypost._base.os.open_files import files_max
 from waypost._base.protocol.access.identities import Grants
@@ -31,7 +28,6 @@ from waypost._compat.agent.tunnels import NO_TOKEN
 from waypost._compat.xds import front, tunnel
 from waypost._compat.xds.listener import XdsListener
 from waypost._compat.xds.resources import EDS, LDS, RDS
-from waypost._compat.xds.server import SERVICE
 from waypost._server.api.http_server.hosts import Hosts
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.pki.operator_token import operator_token
@@ -43,8 +39,6 @@ from waypost.errors import Denied, Unauthenticated
 from waypost.model import Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.needs("xds")]
-
-ADS = f"/{SERVICE}/StreamAggregatedResources"
 
 
 @pytest.fixture
@@ -75,61 +69,6 @@ async def register(server: LocalServer, service: str, port: int) -> None:
     token = operator_token(server.node.operator_keys[0])
     with using_principal(principal_of(server.node, token, is_local=False)):
         await server.registry.register(Instance(service, "a", "127.0.0.1", port), ttl_ms=0)
-
-
-class Client:
-    """A gRPC client with one stream."""
-
-    def __init__(self, call: Any) -> None:
-        self.call = call
-
-    async def request(self, kind: str, name: str, **fields: str) -> None:
-        request = discovery_pb2.DiscoveryRequest(type_url=kind, resource_names=[name], **fields)
-        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
-            await self.call.write(request.SerializeToString())
-
-    async def receive(self) -> Any:
-        return discovery_pb2.DiscoveryResponse.FromString(await self.call.read())
-
-    async def resolve(self, service: str) -> set[int]:
-        """Request a listener and then the endpoints, as gRPC does, and return the ports."""
-        for kind in (LDS, EDS):
-            await self.request(kind, service)
-            response = await self.receive()
-            await self.request(kind, service, response_nonce=response.nonce)
-        return ports(response)
-
-    async def status(self) -> str:
-        with contextlib.suppress(grpc.RpcError):
-            while await self.call.read():
-                pass
-        return f"{(await self.call.code()).name}: {await self.call.details()}"
-
-
-@contextlib.asynccontextmanager
-async def client_of(
-    agent: RunningAgent, token: str = "", *metadata: tuple[str, str], method: str = ADS
-) -> AsyncIterator[Client]:
-    own_connection = [("grpc.use_local_subchannel_pool", 1)]
-    async with grpc.aio.insecure_channel(agent.agent.addresses["xds"], own_connection) as channel:
-        sent = [("x-consul-token", token), *metadata]
-        yield Client(channel.stream_stream(method)(metadata=sent, timeout=TIMEOUT_S))
-
-
-async def resolve(agent: RunningAgent, service: str, token: str = "") -> set[int]:
-    async with client_of(agent, token) as client:
-        return await client.resolve(service)
-
-
-async def refusal(agent: RunningAgent, token: str = "", *metadata: tuple[str, str]) -> str:
-    async with client_of(agent, token, *metadata) as client:
-        await client.request(LDS, "web")
-        return await client.status()
-
-
-async def cut(relay: Relay, agent: RunningAgent) -> None:
-    relay.cut()
-    await agent.wait_for_sync(is_in_sync=False)
 
 
 def tunnels_of(server: LocalServer) -> int:

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from tests.support.nodes import LocalServer
-from tests.unit.server.api.test_grants import GRANTS, Attempt, Target, assert_no_violations
+from tests.unit.server.api.grant_attempts import GRANTS, Attempt, Target, assert_no_violations
 from tests.unit.server.api.tokens import enforce
 from waypost._compat.consul import unsupported
 from waypost._compat.consul.routes import ROUTES

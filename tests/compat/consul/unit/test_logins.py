@@ -13,9 +13,9 @@ from tests.support.secured import (
     bearer,
 )
 from tests.support.waiting import wait_until
-from tests.unit.server.features.access.test_workload_logins import log_in, signed
-from tests.unit.server.features.access.test_workload_logins import node as node  # noqa: PLC0414
-from tests.unit.server.features.access.test_workload_logins import rule as rule  # noqa: PLC0414
+from tests.support.workload_logins import log_in, signed
+from tests.support.workload_logins import node as node  # noqa: PLC0414
+from tests.support.workload_logins import rule as rule  # noqa: PLC0414
 from waypost._base.protocol.access.identities import (
     sha256_of,
 )

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from tests.support.nodes import running_server, secured_config
 from tests.support.secured import administer, allow, bearer
 from tests.support.waiting import wait_until
+from tests.support.workload_logins import KEY, RULE, jwks, log_in, signed
 from tests.unit.server.api.direct import mounted_api
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, log_in, signed
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.native.commands import PutIdentity
 from waypost._compat.consul import nomad_history

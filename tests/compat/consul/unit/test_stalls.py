@@ -5,10 +5,9 @@ import asyncio
 import pytest
 
 from tests.compat.consul.unit.blocking import index_of, waits_of
-from tests.support.nodes import LocalServer
+from tests.support.nodes import LocalServer, register_many
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
-from tests.unit.server.api.test_stalls import fill
 from waypost._base.protocol.access.identities import Grants, sha256_of, token_of
 from waypost._base.protocol.native.commands import PutIdentity, PutKey, SetHealth
 
@@ -25,7 +24,7 @@ pytestmark = pytest.mark.slow
     ],
 )
 async def test_one_change_wakes_many_queries_in_slices(server: LocalServer, path: str) -> None:
-    await fill(server, 200)
+    await register_many(server, 200)
     await server.registry.write([PutKey(f"/web/{n}", bytes(100)) for n in range(1_000)])
     index = await index_of(server, f"/v1/{path.format(number=0)}")
     host, _, port = server.http_address.rpartition(":")

@@ -9,10 +9,11 @@ import pytest
 from tests.support.nodes import LocalServer, secured_config
 from tests.support.secured import bearer, subject
 from tests.support.waiting import wait_until
-from tests.unit.security.test_tenant_shares import SUBJECTS
 from waypost._compat.consul import blocking_queries
 
 pytestmark = pytest.mark.slow
+
+SUBJECTS = [f"s{number}@guest" for number in range(100)]
 
 
 @pytest.fixture

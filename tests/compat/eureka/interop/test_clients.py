@@ -2,7 +2,6 @@
 
 import asyncio
 import time
-from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from urllib.parse import quote
@@ -12,7 +11,8 @@ import pytest
 
 from tests.interop.rest_client import Api
 from tests.support.clients.eureka.programs import (
-    Client,
+    CLIENTS,
+    expect_instances,
     java_client,
     js_client,
     python_client,
@@ -22,17 +22,6 @@ from tests.support.clients.prometheus import Scraped
 from tests.support.odd_instances import INSTANCES
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import poll_until
-
-Start = Callable[..., Client]
-CLIENTS: dict[str, Start] = {"py": python_client, "js": js_client, "java": java_client}
-
-
-def expect_instances(client: Client, app: str, expected: dict[str, str]) -> None:
-    """Wait until the client's cache has exactly these instances and statuses."""
-    poll_until(
-        lambda: client.see(app) == expected,
-        lambda: f"{expected}, not {client.see(app)}\n{client.log()}",
-    )
 
 
 def expect_health(api: Api, service: str, instance_id: str, expected: str) -> None:

@@ -3,12 +3,14 @@
 import pytest
 
 from tests.support.nodes import LocalServer
-from tests.unit.server.api.test_causes import WEB
 from waypost._base.protocol.native.commands import (
     OperatorValues,
     Override,
 )
 from waypost._compat.eureka.statuses import override_of, status_of
+from waypost.model import Instance
+
+WEB = Instance("web", "w", "web.invalid", 80)
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import pytest
 
 from tests.support.nodes import LocalServer
-from tests.unit.server.api.test_grants import Attempt, assert_no_violations, operations_of
+from tests.unit.server.api.grant_attempts import Attempt, assert_no_violations, operations_of
 from waypost._compat.eureka.app import EurekaApi
 
 pytestmark = pytest.mark.slow

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.processes import FREE_PORTS, Cli
-from tests.system.cli.test_dns_options import parsed_options
+from tests.system.cli.api_options import parsed_options
 
 
 def test_only_the_option_enables_the_api(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -8,7 +8,7 @@ import pytest
 from tests.support.nacos_peer import Peer
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import allow
-from tests.unit.security.test_turns import accounts as accounts  # noqa: PLC0414
+from tests.unit.security.turns import accounts as accounts  # noqa: PLC0414
 from waypost._base.protocol.access.identities import sha256_of
 from waypost._compat.nacos.logins import login_token
 

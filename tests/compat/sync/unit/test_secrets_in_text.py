@@ -4,7 +4,7 @@ import traceback
 
 import pytest
 
-from tests.unit.security.test_secrets_in_text import JWT, MALFORMED, OWN_TOKEN, TOKEN, reveals
+from tests.unit.security.leaks import JWT, MALFORMED, OWN_TOKEN, TOKEN, reveals
 from waypost._compat.sync.location import parse_location
 from waypost.errors import WaypostError
 

@@ -7,7 +7,7 @@ import pytest
 from tests.support.nodes import running_server
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.waiting import wait_until
-from tests.unit.server.api.test_preference import IDS, deploy
+from tests.unit.server.api.split_versions import IDS, deploy
 from waypost._compat.eureka.bodies import SPARE_KEY
 from waypost._compat.sync.backends import eureka
 from waypost._compat.sync.backends.consul import _decode_rows, decode_row, entry_of

@@ -5,8 +5,7 @@ import sys
 import time
 from pathlib import Path
 
-from tests.compat.xds.interop.test_failover import wait_for
-from tests.support.clients.xds.programs import Caller, Envoy, python_client
+from tests.support.clients.xds.programs import Caller, Envoy, python_client, wait_for_versions
 from tests.support.clients.xds.providers import Provider
 from tests.support.namespaces import Network
 from tests.support.process_cluster import ClusterProcesses
@@ -40,7 +39,7 @@ def main(directory: Path, stack: contextlib.ExitStack) -> None:
         ),
         "envoy": stack.enter_context(Envoy(directory / "envoy", nodes, "web", "DELTA_GRPC")),
     }
-    wait_for(callers, {"old", "new"}, may_fail=True)
+    wait_for_versions(callers, {"old", "new"}, may_fail=True)
 
     for (name, node), version in zip(cluster.nodes.items(), ("old", "new", "old"), strict=True):
         network.partition(name)
@@ -48,7 +47,7 @@ def main(directory: Path, stack: contextlib.ExitStack) -> None:
         others = ",".join(each for each in cluster.addresses if each != node.address)
         for service in ("rpc", "web"):
             run("split", service, f"{version}=100", server=others)
-        wait_for(callers, {version})
+        wait_for_versions(callers, {version})
         print(name, elapsed_s := round(time.monotonic() - lost_s, 1), flush=True)
         assert elapsed_s < CHANGE_S
         network.heal(name)

@@ -9,8 +9,8 @@ from typing import Any
 import grpc
 import pytest
 
+from tests.compat.xds.interop.gateway import Gateway
 from tests.compat.xds.interop.single_node import Node
-from tests.compat.xds.interop.test_policy import Gateway
 from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller
 from tests.support.replicas import certified
 from tests.support.waiting import TIMEOUT_S, poll_until

@@ -7,11 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clients.xds.programs import GRPC_CLIENTS, Caller, Envoy, envoy_program
+from tests.support.clients.xds.programs import (
+    GRPC_CLIENTS,
+    Caller,
+    Envoy,
+    envoy_program,
+    wait_for_versions,
+)
 from tests.support.clients.xds.providers import Provider
 from tests.support.clients.xds.secured_cluster import HOSTS, NAME, SecuredCluster
 from tests.support.namespaces import run_in_namespace
-from tests.support.waiting import poll_until
 
 CHANGE_S = 10
 """The time in which a client must see a change after the loss of a node."""
@@ -37,23 +42,11 @@ def split(cluster: SecuredCluster, *shares: str) -> None:
         cluster.run("split", service, *shares)
 
 
-def wait_for(callers: Mapping[str, Caller], versions: set[str], *, may_fail: bool = False) -> None:
-    """Wait until the calls of each client reach exactly these versions."""
-
-    def has_followed(kind: str) -> bool:
-        counts = callers[kind].call(40)
-        assert may_fail or set(counts) <= {"old", "new"}, (kind, counts)
-        return set(counts) == versions
-
-    for kind, caller in callers.items():
-        poll_until(lambda: has_followed(kind), lambda: (kind, caller.log()))  # noqa: B023
-
-
 def check_split(cluster: SecuredCluster, callers: Mapping[str, Caller]) -> None:
     split(cluster, "new=100")
-    wait_for(callers, {"new"}, may_fail=True)
+    wait_for_versions(callers, {"new"}, may_fail=True)
     split(cluster, "old=90", "new=10")
-    wait_for(callers, {"old", "new"})
+    wait_for_versions(callers, {"old", "new"})
     for kind, caller in callers.items():
         calls = CALLS if kind in GRPC_CLIENTS else 500  # Envoy does not pick at random.
         shares = {name: 100 * count / calls for name, count in caller.call(calls).items()}
@@ -70,7 +63,7 @@ def check_losses(cluster: SecuredCluster, callers: Mapping[str, Caller], *faults
             lost_s = time.monotonic()
             with cluster.without(name):
                 split(cluster, f"{versions[0]}=100")
-            wait_for(callers, {versions[0]})
+            wait_for_versions(callers, {versions[0]})
             print(fault, name, elapsed_s := round(time.monotonic() - lost_s, 1))
             assert elapsed_s < CHANGE_S, (fault, name)
             node.start() if fault == "kill" else node.process.resume()
@@ -106,7 +99,7 @@ def test_one_name_for_all_nodes_survives_each_killed_node(cluster: SecuredCluste
             client.use_hosts(hosts)
             callers[kind] = stack.enter_context(client)
         split(cluster, "new=100")
-        wait_for(callers, {"new"}, may_fail=True)
+        wait_for_versions(callers, {"new"}, may_fail=True)
         check_losses(cluster, callers, "kill")
 
 
@@ -124,7 +117,7 @@ def test_envoy_and_the_agent_leave_a_node_that_is_cut_off(tmp_path: Path) -> Non
 def test_clients_start_during_an_outage_and_follow_afterwards(cluster: SecuredCluster) -> None:
     split(cluster, "new=100")
     with cluster.grpc_client("grpcio", "rpc") as earlier:
-        wait_for({"grpcio": earlier}, {"new"}, may_fail=True)
+        wait_for_versions({"grpcio": earlier}, {"new"}, may_fail=True)
     for node in cluster.nodes.values():
         node.kill()
 
@@ -132,10 +125,10 @@ def test_clients_start_during_an_outage_and_follow_afterwards(cluster: SecuredCl
         callers = {
             kind: stack.enter_context(cluster.grpc_client(kind, "rpc")) for kind in GRPC_CLIENTS
         }
-        wait_for(callers, {"new"}, may_fail=True)
+        wait_for_versions(callers, {"new"}, may_fail=True)
         for node in cluster.nodes.values():
             node.begin()
         for node in cluster.nodes.values():
             node.wait_ready()
         split(cluster, "old=100")
-        wait_for(callers, {"old"})
+        wait_for_versions(callers, {"old"})

@@ -1,4 +1,4 @@
-"""A node with the xDS API on its own thread, and a blocking gRPC client for it."""
+"""A node with the xDS API on its own thread, and gRPC clients that decode its resources."""
 
 import queue
 from collections.abc import Iterator
@@ -6,15 +6,27 @@ from contextlib import contextmanager
 from typing import Any
 
 import grpc
+import grpc.aio
+from envoy.config.cluster.v3 import cluster_pb2
 from envoy.config.endpoint.v3 import endpoint_pb2
+from envoy.config.listener.v3 import listener_pb2
+from envoy.config.route.v3 import route_pb2
 from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
 
-from tests.support.nodes import server_in_thread
+from tests.support.nodes import LocalServer, server_in_thread
 from tests.support.waiting import TIMEOUT_S
+from waypost._compat.xds.resources import CDS, EDS, LDS, RDS
 from waypost._compat.xds.server import SERVICE
 from waypost._server.app import ServerThread
 from waypost.model import Instance
+
+RESOURCE_CLASSES: dict[str, Any] = {
+    LDS: listener_pb2.Listener,
+    RDS: route_pb2.RouteConfiguration,
+    CDS: cluster_pb2.Cluster,
+    EDS: endpoint_pb2.ClusterLoadAssignment,
+}
 
 
 class Registry:
@@ -84,5 +96,19 @@ def ports(response: Any) -> set[int]:
     return {
         each.endpoint.address.socket_address.port_value
         for locality in assignment.endpoints
+        for each in locality.lb_endpoints
+    }
+
+
+async def xds_weights(server: LocalServer, name: str) -> dict[int, float]:
+    """Return the weight of each port among the endpoints of a service."""
+    async with grpc.aio.insecure_channel(server.addresses["xds"]) as channel:
+        stream: Any = channel.stream_stream(f"/{SERVICE}/StreamAggregatedResources")()
+        request = discovery_pb2.DiscoveryRequest(type_url=EDS, resource_names=[name])
+        await stream.write(request.SerializeToString())
+        (resource,) = discovery_pb2.DiscoveryResponse.FromString(await stream.read()).resources
+    return {
+        each.endpoint.address.socket_address.port_value: each.load_balancing_weight.value
+        for locality in endpoint_pb2.ClusterLoadAssignment.FromString(resource.value).endpoints
         for each in locality.lb_endpoints
     }

@@ -10,6 +10,7 @@ import pytest
 from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
 
+from tests.compat.xds.unit.drains import LONG_MS, begin_drain, drain
 from tests.support.nodes import LocalServer, running_server
 from tests.support.waiting import TIMEOUT_S, wait_until
 from tests.unit.server.api.tokens import act_as, token_for
@@ -21,8 +22,6 @@ from waypost._compat.xds.resources import EDS
 from waypost.errors import Rejected
 
 pytestmark = pytest.mark.slow
-
-LONG_MS = int(TIMEOUT_S * 1000)
 
 
 class Client:
@@ -60,21 +59,6 @@ async def server() -> AsyncIterator[LocalServer]:
     async with running_server() as server:
         await server.register("web", "a")
         yield server
-
-
-async def drain(
-    server: LocalServer, deadline_ms: int = 50, service: str = "web"
-) -> tuple[int, int]:
-    drained = await server.registry.drain(service, "a", deadline_ms)
-    return drained.watchers, drained.unseen
-
-
-async def begin_drain(server: LocalServer, deadline_ms: int) -> asyncio.Task[tuple[int, int]]:
-    """Start a drain, and return once it is waiting for a client that does not confirm."""
-    task = asyncio.create_task(drain(server, deadline_ms))
-    await asyncio.sleep(0)
-    assert await drain(server) == (1, 1)
-    return task
 
 
 def consumers(server: LocalServer) -> list[tuple[str, str]]:

@@ -10,9 +10,8 @@ from envoy.extensions.transport_sockets.tls.v3 import tls_pb2
 from envoy.extensions.upstreams.http.v3 import http_protocol_options_pb2
 from google.protobuf import any_pb2
 
-from tests.compat.xds.unit.grpc_client import Stream, xds_registry
+from tests.compat.xds.unit.grpc_client import RESOURCE_CLASSES, Stream, xds_registry
 from tests.compat.xds.unit.records import record
-from tests.compat.xds.unit.test_resources import CLASSES
 from tests.support.nodes import running_server
 from waypost._compat.xds.names import name_of
 from waypost._compat.xds.resource_cache import ResourceCache
@@ -27,7 +26,7 @@ TWO = (record("a", port=1), record("b", port=2))
 
 def decoded(kind: str, resource: Resource | None) -> Any:
     assert resource is not None
-    return CLASSES[kind].FromString(any_pb2.Any.FromString(resource.body).value)
+    return RESOURCE_CLASSES[kind].FromString(any_pb2.Any.FromString(resource.body).value)
 
 
 def read(kind: str, name: str, records: tuple[Record, ...] = TWO, service: str = "orders") -> Any:

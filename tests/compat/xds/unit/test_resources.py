@@ -5,14 +5,13 @@ from typing import Any
 import pytest
 from envoy.config.cluster.v3 import cluster_pb2
 from envoy.config.endpoint.v3 import endpoint_pb2
-from envoy.config.listener.v3 import listener_pb2
-from envoy.config.route.v3 import route_pb2
 from envoy.extensions.filters.network.http_connection_manager.v3 import (
     http_connection_manager_pb2,
 )
 from envoy.service.discovery.v3 import discovery_pb2
 from google.rpc import status_pb2
 
+from tests.compat.xds.unit.grpc_client import RESOURCE_CLASSES
 from tests.compat.xds.unit.records import record
 from waypost._compat.xds.delta import DeltaRequest
 from waypost._compat.xds.dirty_names import NAMES_AT_ONCE
@@ -33,12 +32,6 @@ from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow
 
-CLASSES: dict[str, Any] = {
-    LDS: listener_pb2.Listener,
-    RDS: route_pb2.RouteConfiguration,
-    CDS: cluster_pb2.Cluster,
-    EDS: endpoint_pb2.ClusterLoadAssignment,
-}
 RECORDS = [
     record("a", "10.0.0.1", 8080, weight=2, zone="north"),
     record("b", "10.0.0.2", 8080, weight=2, zone="north", health="draining"),
@@ -52,7 +45,7 @@ def read(kind: str, name: str = "orders", service: str = "orders", records: Any 
         b"".join(encode_sotw(Response(kind, "1", [resource]), "v"))
     )
     (packed,) = response.resources
-    message = CLASSES[kind]()
+    message = RESOURCE_CLASSES[kind]()
     assert packed.Unpack(message)
     return message
 

@@ -1,12 +1,13 @@
 """Run real Eureka clients as processes that register and report the instances they discover."""
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from tests.support.clients.program import Program
 from tests.support.downloads import java_class_path, node_command
 from tests.support.process_cluster import ClusterProcesses
+from tests.support.waiting import poll_until
 
 HERE = Path(__file__).parent
 JS = ("eureka-js-client@4.5.0",)
@@ -55,4 +56,16 @@ def java_client(directory: Path, *arguments: str, options: Sequence[str] = ()) -
     return Client(
         directory,
         ["java", *small, *opened, *options, "-cp", class_path, "JavaClient", *arguments],
+    )
+
+
+Start = Callable[..., Client]
+CLIENTS: dict[str, Start] = {"py": python_client, "js": js_client, "java": java_client}
+
+
+def expect_instances(client: Client, app: str, expected: dict[str, str]) -> None:
+    """Wait until the client's cache has exactly these instances and statuses."""
+    poll_until(
+        lambda: client.see(app) == expected,
+        lambda: f"{expected}, not {client.see(app)}\n{client.log()}",
     )

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zipfile
 from collections import Counter
+from collections.abc import Mapping
 from contextlib import closing
 from pathlib import Path
 from types import TracebackType
@@ -18,6 +19,7 @@ from tests.support.clients.program import Program
 from tests.support.downloads import cached, go_program, java_class_path, node_command
 from tests.support.ports import free_ports
 from tests.support.processes import Cli
+from tests.support.waiting import poll_until
 
 HERE = Path(__file__).parent
 PYTHON_CLIENT = (sys.executable, str(HERE / "grpc_client.py"))
@@ -301,3 +303,17 @@ def _secure(configuration: dict[str, Any], ca: Path, token: str) -> None:
 def _address_of(node: str) -> dict[str, object]:
     host, _, port = node.rpartition(":")
     return {"address": {"socket_address": {"address": host, "port_value": int(port)}}}
+
+
+def wait_for_versions(
+    callers: Mapping[str, Caller], versions: set[str], *, may_fail: bool = False
+) -> None:
+    """Wait until the calls of each client reach exactly these versions."""
+
+    def has_followed(kind: str) -> bool:
+        counts = callers[kind].call(40)
+        assert may_fail or set(counts) <= {"old", "new"}, (kind, counts)
+        return set(counts) == versions
+
+    for kind, caller in callers.items():
+        poll_until(lambda: has_followed(kind), lambda: (kind, caller.log()))  # noqa: B023

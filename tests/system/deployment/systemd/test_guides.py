@@ -10,8 +10,7 @@ import pytest
 from tests.support.pages import Page
 from tests.support.paths import ROOT
 from tests.support.systemd_machines import PYTHON, Machine, booted
-from tests.system.deployment.systemd.shop import DEPLOY_S, Shop
-from tests.system.deployment.systemd.test_operate import (
+from tests.system.deployment.systemd.operate_guide import (
     API,
     CALLERS,
     DATABASES,
@@ -23,6 +22,7 @@ from tests.system.deployment.systemd.test_operate import (
     pids,
     psql,
 )
+from tests.system.deployment.systemd.shop import DEPLOY_S, Shop
 
 pytestmark = pytest.mark.timeout(600)
 

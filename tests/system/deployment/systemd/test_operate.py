@@ -3,63 +3,25 @@
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
 
 import pytest
 
-from tests.support.pages import Page
-from tests.support.systemd_machines import PYTHON, Machine, booted
+from tests.support.systemd_machines import booted
 from tests.support.waiting import poll_until
-from tests.system.deployment.systemd.shop import PROGRAM, Release, Shop
+from tests.system.deployment.systemd.operate_guide import (
+    API,
+    CALLERS,
+    DATABASES,
+    GUIDE,
+    POSTGRES,
+    block,
+    inline,
+    pids,
+    psql,
+)
+from tests.system.deployment.systemd.shop import Release, Shop
 
 pytestmark = pytest.mark.timeout(600)
-
-GUIDE: Final = Page("operate.md")
-DATABASES: Final = Page("databases.md")
-POSTGRES: Final = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
-URL: Final = "postgresql://postgres:$POSTGRES_PASSWORD@db.waypost/postgres"
-CALLERS: Final = f"""
-[services.api]
-mtls = "enforced"
-rollout = {{ steps = [50], hold = "3s" }}
-
-[services.api.run]
-command = "{PYTHON} -I api.py"
-env = {{ GREETING = "$GREETING" }}
-upstreams = {{ DB = "{URL}" }}
-replicas = "${{API_REPLICAS:-1}}"
-machines = ["m2"]
-
-[services.gateway.run]
-command = "{PYTHON} -I {PROGRAM} gateway"
-port = 80
-upstreams = {{ NEXT = "http://api.waypost" }}
-version = "1"
-machines = ["m2"]
-"""
-API: Final = f"""
-import os, subprocess
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-
-class Handler(BaseHTTPRequestHandler):
-    def do_POST(self):
-        self.rfile.read(int(self.headers["Content-Length"]))
-        insert = ["{POSTGRES}/psql", os.environ["DB"], "-qc", "INSERT INTO orders DEFAULT VALUES"]
-        self.send_response(500 if subprocess.run(insert).returncode else 200)
-        self.end_headers()
-        self.wfile.write(os.environ["GREETING"].encode())
-
-ThreadingHTTPServer(("127.0.0.1", int(os.environ["PORT"])), Handler).serve_forever()
-"""
-
-
-def block(page: Page, heading: str, language: str) -> str:
-    return re.findall(rf"(?s)```{language}\n(.*?)```", page.section(heading))[0]
-
-
-def inline(start: str) -> str:
-    """Return the code in the guide's text that begins with some words."""
-    return re.findall(rf"`({re.escape(start)}.*?)`", GUIDE.text)[0]
 
 
 def copy_release(shop: Shop, name: str) -> Release:
@@ -87,16 +49,6 @@ def set_variable(shop: Shop, name: str, value: str) -> None:
     """Change the .env of m2."""
     file = f"{shop.accepted.folder}/.env"
     shop.machines[1].run(f"sed -i /^{name}=/d {file}; echo {name}={value} >> {file}")
-
-
-def psql(login: str, statements: str) -> str:
-    """Return the command that runs some statements on the database's machine."""
-    port = "$(sed -n 4p /var/lib/shop-db/data/postmaster.pid)"
-    return f'{POSTGRES}/psql postgresql://{login}@127.0.0.1:{port}/postgres -Atc "{statements}"'
-
-
-def pids(machine: Machine, program: str) -> set[str]:
-    return set(machine.run(f"systemctl show -p MainPID --value 'shop-{program}@*'").split())
 
 
 @pytest.fixture

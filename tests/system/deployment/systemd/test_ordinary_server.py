@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.systemd_machines import PYTHON, Machine, booted
 from tests.support.waiting import poll_until
+from tests.system.deployment.systemd.sudo import PAM, SUDOERS
 
 pytestmark = pytest.mark.timeout(400)
 
@@ -30,11 +31,6 @@ printf 'the end'
 """
 FLOOD = "while :; do seq 200; sleep 0.2; done"
 RATE_LIMIT = "[Service]\nLogRateLimitIntervalSec=1s\nLogRateLimitBurst=10\n"
-SUDOERS = """\
-Defaults secure_path = /sbin:/bin:/usr/sbin:/usr/bin
-ci ALL=(root) NOPASSWD: /usr/local/bin/waypost
-"""
-PAM = "".join(f"{step} required pam_permit.so\n" for step in ("auth", "account", "session"))
 
 
 @pytest.fixture(scope="module")

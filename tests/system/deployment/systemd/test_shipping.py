@@ -15,7 +15,7 @@ from tests.support.processes import Process
 from tests.support.systemd_machines import PYTHON, Machine, booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import DEPLOY_S
-from tests.system.deployment.systemd.test_ordinary_server import PAM, SUDOERS
+from tests.system.deployment.systemd.sudo import PAM, SUDOERS
 from waypost._apps.deploy import units
 
 pytestmark = [pytest.mark.xdist_group("shipping"), pytest.mark.timeout(600)]

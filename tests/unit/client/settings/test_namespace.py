@@ -20,7 +20,7 @@ from tests.support.secured import administer, allow, connection_string_for
 from tests.support.sites import SiteNetwork, ids
 from tests.support.tcp import Relay, relay_to
 from tests.support.waiting import TIMEOUT_S, wait_until
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks, signed
+from tests.support.workload_logins import KEY, RULE, jwks, signed
 from waypost._base.protocol.access.connection_string import connection_text
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.access.trust_rules import TrustRule

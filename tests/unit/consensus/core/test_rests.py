@@ -7,7 +7,7 @@ import pytest
 from waypost._consensus.core.messages import Append
 from waypost._consensus.core.settings import LAN, Settings
 
-from .test_slow_disks import STEP_MS, Cluster
+from .timed_cluster import STEP_MS, Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("engine", ["raft", "paxos"])]
 

@@ -4,18 +4,15 @@ from pathlib import Path
 
 import pytest
 
-import waypost
-from tests.support.nodes import LocalServer, running_server
+from tests.support.nodes import LocalServer, connect_peer, running_server
+from tests.support.routing import declare_calls, loaded_view
 from tests.support.scripted_node import connect_here
 from tests.support.waiting import wait_until
-from tests.unit.server.api.test_splits import connect
 from tests.unit.server.catalog.feed import Feed
 from waypost._base.protocol.calls.call_settings import NO_CALL_SETTINGS, CallSettings
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import Apply
-from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._base.protocol.native.declarations import DeclaredService
-from waypost._client.consumer.live_view import LiveView
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.features.diagnostics.history import NOW_MS
 from waypost.errors import Invalid
@@ -25,22 +22,12 @@ pytestmark = pytest.mark.open_registry("These tests apply files without an ident
 ONCE = CallSettings(max_attempts=1, wait_ms=0)
 
 
-async def declare(server: LocalServer, calls: CallSettings | None) -> None:
-    files = Apply("git", {"orders": DeclaredService(calls=calls)})
-    await server.features.configuration.handle(ConfigurationRequest("apply", files))
-
-
-async def loaded_view(client: waypost.Registry, name: str) -> LiveView:
-    await (watch := client.watch(name)).ready()
-    return watch._queue.live_view
-
-
 def settings_in(frames: list[tuple[int, int, bytes]]) -> list[CallSettings]:
     return [wire.decode_calls(body) for kind, _, body in frames if kind == wire.CALLS]
 
 
 async def test_view_loads_with_the_settings_and_follows_a_prune(server: LocalServer) -> None:
-    await declare(server, ONCE)
+    await declare_calls(server, ONCE)
     async with connect_here(server.native_address) as client:
         view, refreshed = await loaded_view(client, "orders"), list[CallSettings]()
         assert view.calls == ONCE
@@ -52,24 +39,24 @@ async def test_view_loads_with_the_settings_and_follows_a_prune(server: LocalSer
 
 
 async def test_watch_gets_each_change_once(server: LocalServer) -> None:
-    peer = await connect(server)
+    peer = await connect_peer(server)
     peer.request(wire.WATCH, wire.Watch("orders", rule=True))
     assert settings_in(await peer.fence()) == []
 
-    await declare(server, ONCE)
+    await declare_calls(server, ONCE)
     await server.register("orders", "o1")
     assert settings_in(await peer.fence()) == [ONCE]
-    await declare(server, None)
+    await declare_calls(server, None)
     assert settings_in(await peer.fence()) == [NO_CALL_SETTINGS]
     peer.close()
 
 
 async def test_resumed_watch_learns_of_a_removal(server: LocalServer) -> None:
-    await declare(server, ONCE)
+    await declare_calls(server, ONCE)
     since = server.node.revision
-    await declare(server, None)
+    await declare_calls(server, None)
 
-    peer = await connect(server)
+    peer = await connect_peer(server)
     peer.request(wire.WATCH, wire.Watch("orders", since, rule=True))
 
     assert settings_in(await peer.fence()) == [NO_CALL_SETTINGS]
@@ -77,7 +64,7 @@ async def test_resumed_watch_learns_of_a_removal(server: LocalServer) -> None:
 
 
 async def test_snapshot_has_the_settings_and_their_history(server: LocalServer) -> None:
-    await declare(server, ONCE)
+    await declare_calls(server, ONCE)
 
     restored = load(dump(server.node.catalog))
 
@@ -86,7 +73,7 @@ async def test_snapshot_has_the_settings_and_their_history(server: LocalServer) 
 
 
 async def test_watch_gets_the_settings_of_an_installed_snapshot(server: LocalServer) -> None:
-    peer = await connect(server)
+    peer = await connect_peer(server)
     peer.request(wire.WATCH, wire.Watch("orders", rule=True))
     await peer.fence()
     leader = Feed(load(dump(server.node.catalog)))
@@ -104,7 +91,7 @@ async def test_cached_settings_survive_a_resolve_and_an_outage(tmp_path: Path) -
         await server.register("orders", "o1")
         async with connect_here(address, cache_dir=tmp_path) as client:
             view = await loaded_view(client, "orders")
-            await declare(server, ONCE)
+            await declare_calls(server, ONCE)
             await wait_until(lambda: view.calls == ONCE)
         await server.register("orders", "o2")
         async with connect_here(address, cache_dir=tmp_path) as client:
@@ -116,17 +103,17 @@ async def test_cached_settings_survive_a_resolve_and_an_outage(tmp_path: Path) -
 
 
 async def test_node_refuses_a_bad_value(server: LocalServer) -> None:
-    await declare(server, ONCE)
+    await declare_calls(server, ONCE)
 
     with pytest.raises(Invalid, match=r"services\.orders.*server name"):
-        await declare(server, CallSettings(server_name="a\r\nb"))
+        await declare_calls(server, CallSettings(server_name="a\r\nb"))
 
     assert server.node.catalog.call_settings("orders") == ONCE
 
 
 async def test_change_of_settings_hides_no_earlier_split(server: LocalServer) -> None:
     await server.features.routing.set_split("orders", {"1": 100})
-    await declare(server, ONCE)
+    await declare_calls(server, ONCE)
 
     past = await server.features.diagnostics.service_at("orders", NOW_MS)
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
+from tests.support.traffic import TrafficHarness, traffic_harness
 from tests.unit.server.api.tokens import ADMIN_TOKEN, enforce, token_for
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.reports.tally import Tally

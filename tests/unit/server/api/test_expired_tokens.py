@@ -12,7 +12,7 @@ import waypost
 from tests.support.nodes import LocalServer, running_server
 from tests.support.secured import administer, bearer, connected, connection_string_for
 from tests.support.waiting import wait_until
-from tests.unit.server.api.rest.test_login import SESSION, log_in
+from tests.unit.server.api.rest.console_login import SESSION, log_in
 from waypost._base.protocol.access.identities import Grants, sha256_of
 from waypost._base.protocol.native import agent_wire, wire
 from waypost._base.protocol.native.commands import Register

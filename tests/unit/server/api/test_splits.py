@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tests.support.access import act_for
-from tests.support.native_peer import Peer, refusal
-from tests.support.nodes import LocalServer
+from tests.support.native_peer import refusal
+from tests.support.nodes import LocalServer, connect_peer
 from tests.support.routing import canary_rule, write_rule
 from tests.support.waiting import wait_until
 from tests.unit.server.api.tokens import enforce, token_for
@@ -29,12 +29,6 @@ GRANTS = {
 
 def bearer(name: str) -> dict[str, str]:
     return {"authorization": f"Bearer {token_for(name)}"}
-
-
-async def connect(server: LocalServer) -> Peer:
-    peer = await Peer.connect(server.host_and_port("native"))
-    await peer.hello()
-    return peer
 
 
 @pytest.mark.grants("operate")
@@ -142,7 +136,7 @@ async def test_history_pages_contain_every_change_once(server: LocalServer, limi
 
 async def test_rules_are_sent_only_to_watchers_that_opt_in(server: LocalServer) -> None:
     await server.features.routing.set_split("orders", SHARES)
-    old, new = await connect(server), await connect(server)
+    old, new = await connect_peer(server), await connect_peer(server)
     old.request(wire.WATCH, wire.Watch("orders"))
     new.request(wire.WATCH, wire.Watch("orders", rule=True))
     kinds = [[frame[0] for frame in await peer.fence()] for peer in (old, new)]
@@ -166,7 +160,7 @@ async def test_rules_are_sent_only_to_watchers_that_opt_in(server: LocalServer) 
 @pytest.mark.grants("operate")
 async def test_client_cannot_write_or_displace_a_rollout(server: LocalServer) -> None:
     revision = await write_rule(server, "orders", canary_rule("2", state="paused"))
-    peer = await connect(server)
+    peer = await connect_peer(server)
 
     for command in (
         SetRouting("pay", canary_rule("2")),

@@ -7,13 +7,13 @@ from itertools import product
 import pytest
 
 from benchmarks.stalls import SHAPES, stalls
-from tests.support.nodes import LocalServer
+from tests.support.nodes import LocalServer, register_many
 from tests.support.steps import STALL_STEPS_MAX, count_steps
 from tests.support.waiting import wait_until
-from waypost._base.protocol.native.commands import Command, Register, SetHealth
+from waypost._base.protocol.native.commands import SetHealth
 from waypost._base.protocol.routing.queries import select
 from waypost._server.runtime.scheduler import scheduler
-from waypost.model import Instance, Query
+from waypost.model import Query
 
 pytestmark = pytest.mark.slow
 
@@ -25,16 +25,8 @@ async def longest_stall_steps(operation: Callable[[], object]) -> float:
     return meter.longest
 
 
-async def fill(server: LocalServer, count: int) -> None:
-    commands: list[Command] = [
-        Register(Instance("web", f"i{n}", f"127.1.{n >> 8}.{n & 255}", 80, tags=(f"t{n % 2}",)))
-        for n in range(count)
-    ]
-    await server.registry.write(commands)
-
-
 async def test_large_service_resolves_like_a_small_one(server: LocalServer) -> None:
-    await fill(server, 1_500)
+    await register_many(server, 1_500)
     await server.registry.write([SetHealth("web", f"i{n}", "critical") for n in range(0, 1_500, 7)])
     reads = server.registry.unfiltered
 

@@ -1,21 +1,18 @@
 """Traffic reports from real clients, and the APIs that show them."""
 
 import asyncio
-import io
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, redirect_stdout, suppress
-from typing import Any
+from contextlib import AsyncExitStack, suppress
 
 import msgspec
 import pytest
 
 import waypost
-from tests.support.native_peer import Peer
-from tests.support.nodes import LocalServer, running_server
+from tests.support.nodes import running_server
+from tests.support.traffic import described, traffic_harness
 from tests.support.waiting import wait_until
 from tests.unit.server.api.exposition import parse_metrics
 from tests.unit.server.api.tokens import enforce, token_for
@@ -27,46 +24,9 @@ from waypost._base.protocol.reports.traffic import CallCounts, Counts, InstanceC
 from waypost._base.protocol.routing.rollouts import VersionShare
 from waypost._cli import describe
 from waypost._client.registry import core_of
-from waypost._server.features.traffic.slots import SLOT_S
 from waypost.model import Instance
 
 pytestmark = pytest.mark.slow
-
-
-class TrafficHarness:
-    """A node with the service "orders", and the counts that it has received."""
-
-    def __init__(self, server: LocalServer) -> None:
-        self.server, self.traffic = server, server.features.traffic
-        self.address = str(server.native_address)
-        self.seen: list[tuple[str, str, list[InstanceCounts]]] = []
-        self.traffic.on_counts.append(lambda *each: self.seen.append(each[:3]))
-
-    @property
-    def rows(self) -> list[InstanceCounts]:
-        return [row for *_, rows in self.seen for row in rows]
-
-    async def close_slots(self) -> None:
-        """Move the clock to the time at which the current slot is complete."""
-        slot, elapsed_s = divmod(self.traffic._clock.now_s(), SLOT_S)
-        self.traffic._clock._offset_s += SLOT_S - elapsed_s + 7.1
-        await wait_until(lambda: self.traffic.store.end > slot, "the slot is closed")
-
-    async def get(self, path: str, status: int = 200, token: str = "") -> Any:
-        headers = {"authorization": f"Bearer {token}"} if token else {}
-        return (await self.server.request(f"/api/v1/{path}", status, headers=headers)).json()
-
-    async def peer(self, token: str = "") -> Peer:
-        peer = await Peer.connect(self.server.host_and_port("native"))
-        await peer.hello(token=token)
-        return peer
-
-
-@asynccontextmanager
-async def traffic_harness(**options: Any) -> AsyncIterator[TrafficHarness]:
-    async with running_server(**options) as server:
-        await server.register("orders", "o-1", version="1", host="127.1.0.1", incarnation=7)
-        yield TrafficHarness(server)
 
 
 async def make_calls(registry: waypost.Registry, good: int, bad: int = 0) -> None:
@@ -75,15 +35,6 @@ async def make_calls(registry: waypost.Registry, good: int, bad: int = 0) -> Non
             async with registry.service("orders").call():
                 if number >= good:
                     raise KeyError
-
-
-async def described(address: str, service: str) -> str:
-    """Return the screen of ``waypost describe``, on one line."""
-    async with waypost.connect(address, cache_dir=None) as registry:
-        shown = await describe._collect(registry, service)
-        with redirect_stdout(io.StringIO()) as text:
-            describe._print(shown)
-    return " ".join(text.getvalue().split())
 
 
 @pytest.mark.grants("operate")

@@ -11,8 +11,8 @@ from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, rejecting_rule, write_rule
 from tests.support.scripted_node import connect_here
 from tests.support.steps import STALL_STEPS_MAX, count_steps
+from tests.unit.server.api.rest.event_streams import Event, take, watching
 from tests.unit.server.api.rest.harness import RestHarness
-from tests.unit.server.api.rest.test_streams import Event, take, watching
 from waypost._base.protocol.native.commands import Attach, Deregister, Register, SetRouting, Suspect
 from waypost._base.protocol.routing.offers import Offers
 from waypost._base.protocol.routing.roles import Roles

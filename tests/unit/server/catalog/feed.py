@@ -1,12 +1,18 @@
 """A helper that applies commands to a catalog as consecutive log entries."""
 
+from waypost._base.protocol.access.identities import OPERATOR, Grants, Quota
 from waypost._base.protocol.health_checks import SEVERITIES
 from waypost._base.protocol.native.commands import (
+    ActFor,
     Attach,
     Command,
+    Deregister,
     LogBatch,
     Outcome,
+    PutIdentity,
     Refused,
+    Register,
+    SetAccess,
     decode_batch,
     encode_batch,
     encode_part,
@@ -15,6 +21,8 @@ from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.rows import pack
 from waypost._server.catalog.state import Applied, Catalog
 from waypost.model import Change, Instance, Record
+
+ADMIN = ActFor(OPERATOR, 0)
 
 
 def instance(
@@ -181,3 +189,19 @@ def _check_checks(catalog: Catalog) -> None:
     assert all(checks.nodes.values())
     assert set(checks.revisions) <= set(catalog.service_names())
     assert all(moved <= catalog.revision for moved in checks.revisions.values())
+
+
+def secured_feed(quota_bytes: int) -> tuple[Feed, ActFor]:
+    feed = Feed()
+    feed.apply(ADMIN, PutIdentity("ops", Grants(operate=("*",)), bytes(32)))
+    feed.apply(ADMIN, SetAccess(is_enforced=True, has_operators=True))
+    generation = feed.catalog.identities.by_name["ops"].generation
+    return feed, ActFor("ops", generation, "http", "10.0.0.7", Quota(0, 0, quota_bytes))
+
+
+def up(version: str, instance_id: str = "") -> Register:
+    return Register(instance(instance_id or f"i{version}", version=version))
+
+
+def down(version: str) -> Deregister:
+    return Deregister("orders", f"i{version}")

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.applications import placed, shop
-from tests.unit.server.catalog.test_holders import stamp, tokens, write
+from tests.unit.server.catalog.holders import stamp, tokens, write
 from waypost._base.protocol.access.holder_certificates import (
     holder_key,
     holder_name_and_stamp,

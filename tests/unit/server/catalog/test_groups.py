@@ -4,13 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.unit.server.catalog.test_ownership import (
-    checks,
-    ids,
-    registrations,
-    with_identities,
-    write,
-)
+from tests.unit.server.catalog.owners import checks, ids, registrations, with_identities, write
 from waypost._base.protocol.access.identities import OPERATOR
 from waypost._base.protocol.health_checks import Check, NodeEntry
 from waypost._base.protocol.native.commands import (

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.unit.server.catalog.holders import stamp, tokens, write
 from waypost._base.protocol.access.identities import (
     CREDENTIALS_MAX,
     HOLDERS_MAX,
@@ -10,37 +11,17 @@ from waypost._base.protocol.access.identities import (
     validate_identity,
 )
 from waypost._base.protocol.native.commands import (
-    ActFor,
     AddCredential,
     Apply,
     Command,
     ExpireCredentials,
-    LogBatch,
     ObtainToken,
     PutIdentity,
-    Refused,
     RevokeIdentity,
     SetAccess,
 )
-from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.state import Catalog
 from waypost.errors import Invalid
-
-
-def write(catalog: Catalog, author: str, command: Command, at_ms: int = 1) -> str:
-    """Apply a command without the checks of an API, and return the code of its refusal or ""."""
-    identity = catalog.identities.by_name.get(author)
-    part: list[Command] = [ActFor(author, identity.generation if identity else 0), command]
-    [[outcome]] = apply_entry(catalog, catalog.revision + 1, LogBatch(at_ms, [part])).outcomes
-    return outcome.code if isinstance(outcome, Refused) else ""
-
-
-def tokens(catalog: Catalog, name: str = "api") -> set[bytes]:
-    return {each.sha256 for each in catalog.identities.by_name[name].credentials}
-
-
-def stamp(catalog: Catalog) -> str:
-    return catalog.identities.by_name["api"].stamp
 
 
 def regrant(name: str, grants: Grants) -> PutIdentity:

@@ -4,12 +4,18 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.routing import canary_rule
-from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from tests.unit.server.catalog.test_routing import ADMIN, secured
+from tests.unit.server.catalog.feed import (
+    ADMIN,
+    Feed,
+    check_invariants,
+    down,
+    instance,
+    secured_feed,
+    up,
+)
 from waypost._base.protocol.native.commands import (
     Apply,
     CheckKey,
-    Deregister,
     OnService,
     PutKey,
     Refused,
@@ -27,14 +33,6 @@ from waypost._server.features.rollouts.fleet import Fleet
 from waypost.model import Health
 
 AUTOMATIC = Apply("git", {"orders": DeclaredService(automatic=True)})
-
-
-def up(version: str, instance_id: str = "") -> Register:
-    return Register(instance(instance_id or f"i{version}", version=version))
-
-
-def down(version: str) -> Deregister:
-    return Deregister("orders", f"i{version}")
 
 
 def rule_of(feed: Feed) -> RoutingRule:
@@ -303,7 +301,7 @@ def test_snapshot_keeps_the_last_ten_rejected_versions(
 
 
 def test_declarer_pays_for_the_rule_and_a_full_quota_stops_no_canary() -> None:
-    feed, ops = secured(quota_bytes=10_000)
+    feed, ops = secured_feed(quota_bytes=10_000)
     assert feed.apply(ops, AUTOMATIC) == [1]
     assert isinstance(feed.apply(ops, SetRouting("other", RoutingRule({"1": 100})))[0], Refused)
 

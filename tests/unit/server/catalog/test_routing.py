@@ -7,18 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.routing import canary_rule
-from tests.unit.server.catalog.feed import Feed, check_invariants, instance
-from waypost._base.protocol.access.identities import OPERATOR, Grants, Quota
+from tests.unit.server.catalog.feed import ADMIN, Feed, check_invariants, instance, secured_feed
 from waypost._base.protocol.native.commands import (
-    ActFor,
     Deregister,
     LogBatch,
     Outcome,
-    PutIdentity,
     Refused,
     Register,
     RevokeIdentity,
-    SetAccess,
     SetRouting,
 )
 from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
@@ -29,19 +25,10 @@ from waypost._server.catalog.tables import routing as routing_table
 from waypost._server.registry.audit.trail import AuditTrail
 
 SPLIT = RoutingRule({"1": 95.0, "2": 5.0})
-ADMIN = ActFor(OPERATOR, 0)
 
 
 def rolling(state: RolloutState = "running", why: str = "") -> RoutingRule:
     return canary_rule("2", state=state, why=why)
-
-
-def secured(quota_bytes: int) -> tuple[Feed, ActFor]:
-    feed = Feed()
-    feed.apply(ADMIN, PutIdentity("ops", Grants(operate=("*",)), bytes(32)))
-    feed.apply(ADMIN, SetAccess(is_enforced=True, has_operators=True))
-    generation = feed.catalog.identities.by_name["ops"].generation
-    return feed, ActFor("ops", generation, "http", "10.0.0.7", Quota(0, 0, quota_bytes))
 
 
 def test_rule_precedes_and_outlives_instances() -> None:
@@ -91,7 +78,7 @@ def test_open_registry_limits_the_number_of_rules(monkeypatch: pytest.MonkeyPatc
 
 
 def test_quota_limits_rules_but_not_ending_a_rollout() -> None:
-    feed, ops = secured(quota_bytes=1_000)
+    feed, ops = secured_feed(quota_bytes=1_000)
 
     def write(service: str, rule: RoutingRule | None) -> Outcome:
         before = feed.catalog.routing(service) or RoutingRule()
@@ -107,7 +94,7 @@ def test_quota_limits_rules_but_not_ending_a_rollout() -> None:
 
 
 def test_only_a_node_may_set_a_rule_without_identity() -> None:
-    catalog = secured(quota_bytes=0)[0].catalog
+    catalog = secured_feed(quota_bytes=0)[0].catalog
     batch = LogBatch(
         1, [[SetRouting("a", SPLIT)], [SetRouting("b", SPLIT)]], protocols=["http", ""]
     )
@@ -137,7 +124,7 @@ def test_snapshot_keeps_the_rules_and_their_bounded_history(
 
 
 def test_audit_log_records_operators_and_the_node(tmp_path: Path) -> None:
-    feed, ops = secured(quota_bytes=1_000)
+    feed, ops = secured_feed(quota_bytes=1_000)
     with contextlib.closing(AuditTrail(str(tmp_path), lambda: 0)) as trail:
         for write in (
             (ops, SetRouting("orders", SPLIT)),

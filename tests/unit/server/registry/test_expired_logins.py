@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.server.registry.test_liveness import Cluster, Provider, silence
+from tests.unit.server.registry.liveness_cluster import Cluster, Provider, silence
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._base.protocol.native.commands import (

@@ -8,16 +8,15 @@ from pathlib import Path
 import pytest
 
 import waypost
+from tests.support.dig import hosts
 from tests.support.nodes import LocalServer, running_server
 from tests.support.routing import canary_rule, write_rule
-from tests.support.sites import SiteNetwork, ids
+from tests.support.sites import SiteNetwork, ids, picks, split, watched
 from tests.support.tcp import tcp_server
 from tests.support.waiting import wait_until
-from tests.unit.server.registry.sites.test_apis import hosts
-from tests.unit.server.registry.sites.test_splits import picks, split, watched
+from tests.unit.server.registry.restores import DNS, lease, mark, records, unconfirmed
 from waypost._base.protocol.health_checks import Check
 from waypost._base.protocol.native.commands import Attach, Expire, Register
-from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._client.consumer import live_view
 from waypost._server.catalog.snapshot_format import digest, dump, load
 from waypost._server.cluster import site_links, site_updates
@@ -25,11 +24,9 @@ from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost.errors import Unavailable
-from waypost.model import Instance, Record
+from waypost.model import Instance
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
-
-CONSUL, DNS = "/v1/health/service/orders?passing", "orders.service.waypost"
 
 
 @pytest.fixture
@@ -44,17 +41,6 @@ async def network(tmp_path: Path) -> AsyncIterator[SiteNetwork]:
         yield network
 
 
-async def lease(server: LocalServer, number: int, version: str = "", ttl_ms: int = 60_000) -> None:
-    instance = Instance("orders", str(number), f"127.0.0.{number}", 80, version=version)
-    await server.registry.register(instance, ttl_ms=ttl_ms)
-
-
-async def mark(server: LocalServer) -> None:
-    """Do what a node does when it starts after a restore."""
-    server.node.restore.begin("restored")
-    await server.node.restore.recorded()
-
-
 async def restored(network: SiteNetwork, backup: bytes) -> LocalServer:
     (network.folder / "backup").write_bytes(backup)
     restore(network.folder / "backup", network.folder / "data", name="local")
@@ -64,14 +50,6 @@ async def restored(network: SiteNetwork, backup: bytes) -> LocalServer:
 
 async def ignore(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     pass
-
-
-def records(server: LocalServer) -> list[Record]:
-    return list(server.node.catalog.records("orders"))
-
-
-def unconfirmed(server: LocalServer) -> list[str]:
-    return ids(filter(is_unconfirmed, records(server)))
 
 
 async def test_each_kind_of_provider_confirms_its_instance(server: LocalServer) -> None:

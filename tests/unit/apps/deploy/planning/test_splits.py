@@ -4,7 +4,7 @@ import pytest
 
 from tests.unit.apps.deploy.fleet import Fleet
 from tests.unit.apps.deploy.outcomes import record_of
-from tests.unit.apps.deploy.planning.test_calls import Caller
+from tests.unit.apps.deploy.planning.caller import Caller
 from tests.unit.apps.deploy.tables import job, service
 from waypost.errors import Rejected
 

@@ -8,6 +8,7 @@ import pytest
 from tests.support.extensions import marks_for
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, bearer, connection_string_for
+from tests.unit.server.api.rest.console_login import CONSOLE, SESSION, attempt, log_in
 from waypost._base.protocol.access.credentials import SECRET_BYTES
 from waypost._base.protocol.access.identities import sha256_of, token_of
 from waypost._base.protocol.native import admin_wire, wire
@@ -20,8 +21,6 @@ from waypost.errors import Denied
 
 pytestmark = pytest.mark.slow
 
-SESSION = "/api/v1/session"
-CONSOLE = {"X-Waypost-Console": "1"}
 REMOTE = {"X-Forwarded-For": "192.0.2.7"}
 INSTANCE_PATH = "/api/v1/services/orders/instances/o-1"
 INSTANCE = {"host": "127.0.0.2", "port": 1, "ttl": 0}
@@ -32,19 +31,6 @@ async def server(tmp_path: Path) -> AsyncIterator[LocalServer]:
     config = secured_config(tmp_path)
     async with running_server(config, proxy_from=("127.0.0.1",)) as server:
         yield server
-
-
-async def attempt(server: LocalServer, token: str, status: int, headers: dict[str, str]) -> str:
-    """Try to log in, and return the cookie that is set."""
-    options = {"json": {"token": token}, "headers": headers}
-    response = await server.request(SESSION, status, method="POST", **options)
-    server.client.cookies.clear()
-    return response.headers.get("set-cookie", "").partition(";")[0]
-
-
-async def log_in(server: LocalServer, token: str) -> dict[str, str]:
-    """Log in, and return the headers that the console sends afterward."""
-    return CONSOLE | {"Cookie": f'a="b, c; {await attempt(server, token, 200, CONSOLE)}; d'}
 
 
 async def lines(server: LocalServer, token: str, kind: int) -> str:

@@ -1,18 +1,15 @@
 """HTTP watches deliver a snapshot and then every change in order, at the reader's pace."""
 
 import asyncio
-import json
 import socket
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
 
-import httpx2
-import msgspec
 import pytest
 
 from tests.support.nodes import running_server
 from tests.support.waiting import wait_until
+from tests.unit.server.api.rest.event_streams import Event, take, watching
 from tests.unit.server.api.rest.harness import RestHarness, path_of
 from waypost._server.api.http_server import server
 from waypost._server.api.rest import streams
@@ -20,46 +17,10 @@ from waypost._server.api.rest import streams
 pytestmark = pytest.mark.slow
 
 
-class Event(msgspec.Struct):
-    kind: str
-    id: str
-    data: Any
-
-    @property
-    def ids(self) -> list[str]:
-        return [instance["id"] for instance in self.data["instances"]]
-
-
-@asynccontextmanager
-async def watching(
-    rest: RestHarness, query: str = "", last_event_id: str | None = None
-) -> AsyncIterator[AsyncIterator[Event]]:
-    headers = {} if last_event_id is None else {"last-event-id": last_event_id}
-    async with rest.client.stream("GET", f"/api/v1/watch{query}", headers=headers) as response:
-        assert response.status_code == 200
-        assert response.headers["content-type"] == "text/event-stream"
-        yield _events(response)
-
-
 async def has_streams(rest: RestHarness, count: int) -> bool:
     return (
         f"\nwaypost_http_streams {count}.0\n" in (await rest.request("GET", "/metrics", 200)).text
     )
-
-
-async def _events(response: httpx2.Response) -> AsyncIterator[Event]:
-    fields: dict[str, str] = {}
-    async for line in response.aiter_lines():
-        if line:
-            name, _, value = line.partition(": ")
-            assert name in ("event", "id", "data", "retry"), line
-            fields[name] = value
-        elif "event" in fields:
-            yield Event(fields["event"], fields.get("id", ""), json.loads(fields["data"]))
-            fields = {}
-        else:
-            assert fields == {"retry": "1000"}
-            fields = {}
 
 
 @asynccontextmanager
@@ -74,10 +35,6 @@ async def unread(address: tuple[str, int]) -> AsyncIterator[socket.socket]:
             reader, b"GET /api/v1/watch?service=web HTTP/1.1\r\nhost: x\r\n\r\n"
         )
         yield reader
-
-
-async def take(events: AsyncIterator[Event], count: int = 1) -> list[Event]:
-    return [await anext(events) for _ in range(count)]
 
 
 async def test_watch_sends_snapshot_then_changes_in_order(rest: RestHarness) -> None:

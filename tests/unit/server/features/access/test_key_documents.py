@@ -15,7 +15,7 @@ from jwt.algorithms import ECAlgorithm
 from jwt.utils import to_base64url_uint
 from msgspec.structs import replace
 
-from tests.unit.server.features.access.test_workload_logins import KEY, RULE, jwks
+from tests.support.workload_logins import KEY, RULE, jwks
 from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._server.features.access import issuer_keys
 from waypost._server.features.access.issuer_keys import _tls_context, proxy_for

@@ -11,15 +11,7 @@ from msgspec.structs import replace
 
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer
-from tests.unit.server.features.access.test_workload_logins import (
-    KEY,
-    OTHER_KEY,
-    RULE,
-    jwks,
-    log_in,
-    signed,
-    with_jwt,
-)
+from tests.support.workload_logins import KEY, OTHER_KEY, RULE, jwks, log_in, signed, with_jwt
 from waypost._client.admin import read_status
 from waypost._server.features.access import issuer_keys
 from waypost._server.features.access.refusal_reasons import LINES_PER_MINUTE, RefusalLog

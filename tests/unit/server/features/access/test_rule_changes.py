@@ -12,16 +12,18 @@ import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, connection_string_for
 from tests.support.waiting import wait_until
-from tests.unit.server.catalog.feed import Feed, instance
-from tests.unit.server.features.access.test_workload_logins import (
+from tests.support.workload_logins import (
     KEY,
     OTHER_KEY,
     RULE,
+    change_rule,
     jwks,
     log_in,
     signed,
     with_jwt,
 )
+from tests.support.workload_logins import rule as rule  # noqa: PLC0414
+from tests.unit.server.catalog.feed import Feed, instance
 from waypost._base.protocol.access.claims import Claims
 from waypost._base.protocol.access.identities import Credential, Grants, Identity
 from waypost._base.protocol.access.trust_rules import TrustRule
@@ -56,18 +58,6 @@ async def node(tmp_path: Path) -> AsyncIterator[LocalServer]:
         yield server
 
 
-@pytest.fixture
-def rule(tmp_path: Path) -> TrustRule:
-    (tmp_path / "jwks").write_text(jwks(KEY))
-    return replace(RULE, jwks_file=str(tmp_path / "jwks"))
-
-
-async def change(node: LocalServer, rule: TrustRule, **changes: Any) -> Ended:
-    return (
-        await administer(node, "trust", rule=replace(rule, **changes), replaces=True, anyway=True)
-    ).ended
-
-
 def store_login(feed: Feed, name: str, claims: Claims) -> Outcome:
     rule, token = feed.catalog.identities.rules["prod"], b"%d" % feed.catalog.revision
     return feed.apply(LogIn(name, "", rule, Grants(), token, 2**50, "", claims=claims))[0]
@@ -84,7 +74,7 @@ def provide(feed: Feed, name: str, count: int) -> None:
 async def test_running_workload_follows_the_new_grants(
     node: LocalServer, rule: TrustRule, tmp_path: Path
 ) -> None:
-    await change(node, rule)
+    await change_rule(node, rule)
     wider = replace(rule.grants, register=("{name}", "{name}-admin"))
     with pytest.raises(Rejected, match="--replace"):
         await administer(node, "trust", rule=replace(rule, grants=wider))
@@ -92,9 +82,9 @@ async def test_running_workload_follows_the_new_grants(
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)
         connection = core_of(registry).channel.connection
 
-        assert await change(node, rule, grants=wider) == Ended()
+        assert await change_rule(node, rule, grants=wider) == Ended()
         await registry.register("orders-admin", host="127.0.0.1", port=80, wait=True)
-        assert await change(node, rule) == Ended()
+        assert await change_rule(node, rule) == Ended()
         with pytest.raises(Denied):
             await registry.register("orders-admin", host="127.0.0.1", port=81, wait=True)
 
@@ -105,13 +95,13 @@ async def test_running_workload_follows_the_new_grants(
 async def test_narrowed_claim_ends_only_the_subjects_that_no_longer_match(
     node: LocalServer, rule: TrustRule
 ) -> None:
-    await change(node, rule, claims=(("sub", "{name}:*"),))
+    await change_rule(node, rule, claims=(("sub", "{name}:*"),))
     kept, *lost = [
         connection_string_for(node, (await log_in(node, signed(sub=subject))).token)
         for subject in ("orders:main", "orders:fork", "pay:fork")
     ]
 
-    assert await change(node, rule, claims=(("sub", "{name}:main"),)) == Ended(1, 2)
+    assert await change_rule(node, rule, claims=(("sub", "{name}:main"),)) == Ended(1, 2)
 
     await read_status(kept)
     for each in lost:
@@ -123,12 +113,12 @@ async def test_narrowed_claim_ends_only_the_subjects_that_no_longer_match(
 async def test_token_without_the_new_claim_must_log_in_again(
     node: LocalServer, rule: TrustRule, tmp_path: Path
 ) -> None:
-    await change(node, rule)
+    await change_rule(node, rule)
     other = connection_string_for(node, (await log_in(node, signed(team="b"))).token)
     async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed(team="a"))) as registry:
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)
 
-        ended = await change(node, rule, claims=(*rule.globs, ("team", "a")))
+        ended = await change_rule(node, rule, claims=(*rule.globs, ("team", "a")))
 
         assert ended.tokens
         assert not ended.instances
@@ -142,7 +132,7 @@ async def test_any_number_of_subjects_can_share_a_name(
     node: LocalServer, rule: TrustRule, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(workload_logins, "SHARED_TOKENS_MAX", 2)
-    await change(node, rule, claims=(("sub", "{name}:*"),))
+    await change_rule(node, rule, claims=(("sub", "{name}:*"),))
 
     for subject in "x" * workload_logins.RECORDED_BYTES_MAX, *"abcdef":
         await log_in(node, signed(sub=f"orders:{subject}"))
@@ -248,11 +238,11 @@ async def test_later_rule_captures_no_login(
 ) -> None:
     (tmp_path / file).write_text(jwks(KEY))
     other = replace(rule, name="a", jwks_file=str(tmp_path / file), leeway_ms=3_600_000)
-    await change(node, other, claims=(("sub", "other:{name}"),))
-    await change(node, rule)
-    await change(node, other)
-    await change(node, other, name="b")
-    await change(node, rule, lifetime_ms=600_000, claims=(*rule.globs, ("aud", "*")))
+    await change_rule(node, other, claims=(("sub", "other:{name}"),))
+    await change_rule(node, rule)
+    await change_rule(node, other)
+    await change_rule(node, other, name="b")
+    await change_rule(node, rule, lifetime_ms=600_000, claims=(*rule.globs, ("aud", "*")))
 
     with pytest.raises(Unauthenticated, match="expired"):
         await log_in(node, signed(exp=time.time() - 600))
@@ -268,9 +258,9 @@ async def test_copied_keys_get_no_login_while_the_original_is_unavailable(
     original = tmp_path / "original"
     if has_old_keys:
         original.write_text(jwks(OTHER_KEY))
-    await change(node, rule, jwks_file=str(original))
+    await change_rule(node, rule, jwks_file=str(original))
     original.unlink(missing_ok=True)
-    await change(node, rule, name="copy")
+    await change_rule(node, rule, name="copy")
 
     with pytest.raises(Unavailable, match="Another trust rule"):
         await log_in(node, signed())
@@ -281,21 +271,21 @@ async def test_older_rule_can_neither_copy_nor_block_the_key_of_another_cluster(
 ) -> None:
     (tmp_path / "older").write_text(jwks(OTHER_KEY))
     older = replace(rule, name="older", jwks_file=str(tmp_path / "older"))
-    await change(node, older)
-    await change(node, rule)
+    await change_rule(node, older)
+    await change_rule(node, rule)
     assert (await log_in(node, signed(OTHER_KEY))).identity == "orders@older"
     assert (await log_in(node, signed())).identity == "orders@prod"
     catalog = node.node.catalog
     assert load(dump(catalog)).identities.rules == catalog.identities.rules
 
     (tmp_path / "older").write_text(jwks(KEY))
-    await change(node, older)
+    await change_rule(node, older)
     assert (await log_in(node, signed(sub="shop:pay"))).identity == "pay@prod"
 
     (tmp_path / "older").write_text("{}")
     monkeypatch.setattr(issuer_keys, "RETRY_NS", 0)
-    await change(node, older)
-    await change(node, rule, claims=(("sub", "*:{name}"),))
+    await change_rule(node, older)
+    await change_rule(node, rule, claims=(("sub", "*:{name}"),))
     assert (await log_in(node, signed(sub="shop:cart"))).identity == "cart@prod"
 
 
@@ -331,7 +321,7 @@ async def test_leader_finishes_a_removal_whose_request_has_failed(
     node: LocalServer, rule: TrustRule, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trust_rules, "PURGE_MAX", 1)
-    await change(node, rule)
+    await change_rule(node, rule)
     async with waypost.connect(with_jwt(node, tmp_path / "jwt", signed())) as registry:
         await registry.register("orders", host="127.0.0.1", port=80, wait=True)
 

@@ -5,23 +5,19 @@ import contextlib
 import json
 import threading
 import time
-from collections.abc import AsyncIterator
 from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import httpx2
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import ECAlgorithm, RSAAlgorithm
 from msgspec.structs import replace
 
 import waypost
 from tests.support.clusters import Cluster
-from tests.support.jwts import sign
-from tests.support.nodes import running_server
 from tests.support.secured import (
     administer,
     allow,
@@ -30,6 +26,9 @@ from tests.support.secured import (
     connection_string_for,
 )
 from tests.support.waiting import wait_until
+from tests.support.workload_logins import KEY, OTHER_KEY, RULE, jwks, log_in, signed, with_jwt
+from tests.support.workload_logins import node as node  # noqa: PLC0414
+from tests.support.workload_logins import rule as rule  # noqa: PLC0414
 from tests.unit.server.catalog.feed import Feed
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.access.credentials import SECRET_BYTES
@@ -63,7 +62,6 @@ from waypost._server.catalog.access import workloads
 from waypost._server.catalog.apply import apply_entry
 from waypost._server.catalog.snapshot_format import dump, load
 from waypost._server.catalog.tables.identities import IdentityTable
-from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.access import issuer_keys, refused_logins, signature_checks
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -74,48 +72,6 @@ from waypost._server.tenants import account_at
 from waypost.errors import Denied, Invalid, Overloaded, TokenExpired, Unauthenticated, Unavailable
 
 pytestmark = pytest.mark.slow
-
-KEY, OTHER_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
-RULE = TrustRule(
-    "prod", "https://127.0.0.1:1", "waypost", (("sub", "shop:{name}"),), Grants(("{name}",), ("*",))
-)
-
-
-def signed(key: Any = KEY, algorithm: str = "ES256", **changes: Any) -> str:
-    claims = {"iss": RULE.issuer, "aud": "waypost", "sub": "shop:orders", "exp": time.time() + 600}
-    return sign({k: v for k, v in (claims | changes).items() if v}, key, algorithm)
-
-
-def jwks(key: ec.EllipticCurvePrivateKey) -> str:
-    symmetric = {"kty": "oct", "k": "c3Nz" * 11}
-    return json.dumps({"keys": [symmetric, json.loads(ECAlgorithm.to_jwk(key.public_key()))]})
-
-
-@pytest.fixture
-def rule(tmp_path: Path) -> TrustRule:
-    (tmp_path / "jwks").write_text(jwks(KEY))
-    return replace(RULE, jwks_file=str(tmp_path / "jwks"))
-
-
-@pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[Server]:
-    (tmp_path / "secret").write_text(generate_cluster_secret())
-    config = NodeConfig(data_dir=str(tmp_path / "data"), secret_file=str(tmp_path / "secret"))
-    async with running_server(config) as server:
-        await administer(server, "secure")
-        await administer(server, "enforce")
-        yield server
-
-
-def with_jwt(node: Server, file: Path, text: str) -> str:
-    file.write_text(text)
-    return connection_string_for(node, f"jwt:{file}")
-
-
-async def log_in(node: Server, text: str) -> wire.LoginToken:
-    async with connected(node) as peer:
-        body = await peer.receive(wire.PIECE, peer.request(wire.LOGIN, text))
-    return wire.decode_login_token(body)
 
 
 async def test_workload_registers_its_name_and_renews_its_token(

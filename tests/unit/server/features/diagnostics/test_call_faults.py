@@ -7,8 +7,8 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.nodes import running_server
+from tests.support.traffic import TrafficHarness, traffic_harness
 from tests.support.waiting import wait_until
-from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
 from waypost._base.protocol.reports.tally import Tally
 from waypost._server.features.diagnostics.call_faults import ROUND_S
 

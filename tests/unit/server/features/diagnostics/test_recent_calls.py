@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.unit.server.api.test_traffic import TrafficHarness, traffic_harness
+from tests.support.traffic import TrafficHarness, traffic_harness
 from waypost._base.protocol.native.diagnostics import RecentCalls, VersionCalls
 from waypost._base.protocol.reports.traffic import (
     Counts,

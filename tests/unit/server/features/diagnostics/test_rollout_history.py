@@ -9,8 +9,7 @@ from msgspec.structs import replace
 
 from tests.support.nodes import running_server
 from tests.support.secured import administer, allow, bearer, connected, connection_string_for
-from tests.unit.server.catalog.feed import Feed
-from tests.unit.server.catalog.test_rollouts import down, up
+from tests.unit.server.catalog.feed import Feed, down, up
 from waypost._base.protocol.access.identities import OPERATOR, Grants, Quota
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import (

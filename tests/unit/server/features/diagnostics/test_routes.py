@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from tests.unit.server.api.test_traffic import TrafficHarness, described, traffic_harness
+from tests.support.traffic import TrafficHarness, described, fail_on, traffic_harness
 from tests.unit.server.api.tokens import enforce, token_for
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.native.commands import Deregister
@@ -19,7 +19,6 @@ from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
 from waypost._server.features.traffic.report_limits import validate_report
-from waypost._server.features.traffic.reports import Traffic
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow
@@ -91,13 +90,6 @@ async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
             harness.traffic.accept(None, TrafficReport("shop", 1, {"orders": [row]}))
 
         assert PAY in [each["route"] for each in (await harness.get("overview"))["routes"]]
-
-
-def fail_on(traffic: Traffic, version: str, routes: list[str], count: int = 5) -> None:
-    failures = [(route, "500", count) for route in routes]
-    total = count * len(routes)
-    row = InstanceCounts(f"o-{version}", version, Counts(total, total), routes=failures)
-    traffic.accept(None, TrafficReport("shop", 1, {"orders": [row]}))
 
 
 @pytest.mark.grants("operate")

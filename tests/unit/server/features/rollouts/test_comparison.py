@@ -4,21 +4,19 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.server.features.rollouts.samples import (
+    FAILING,
+    FAST,
+    HOOKED,
+    SHORT,
+    SILENT,
+    SLOW,
+    fixed,
+    quick,
+)
 from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Run, Version
-from tests.unit.server.features.rollouts.test_progress import FAILING, HOOKED, SHORT, SILENT, SLOW
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts, TrafficSource, bucket_of
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
-
-FAST = bucket_of(1_000_000)
-
-
-def quick(calls: int, *, overdue: int = 0, **statuses: int) -> Counts:
-    labeled = {status.removeprefix("http_"): count for status, count in statuses.items()}
-    return Counts(calls, 0, {FAST: calls} if calls else {}, sum(labeled.values()), overdue, labeled)
-
-
-def fixed(new: Counts, old: Counts, identity: str = "shop") -> Consumer:
-    return Consumer(identity, invents={NEW: new, OLD: old})
 
 
 def run_with(*consumers: Consumer) -> Run:

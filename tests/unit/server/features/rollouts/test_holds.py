@@ -2,9 +2,8 @@
 
 import pytest
 
+from tests.unit.server.features.rollouts.samples import after_reports, quick
 from tests.unit.server.features.rollouts.simulation import NEW, Consumer, Run, Version
-from tests.unit.server.features.rollouts.test_comparison import quick
-from tests.unit.server.features.rollouts.test_witnesses import after_reports
 from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 

@@ -4,6 +4,15 @@ from dataclasses import replace
 
 import pytest
 
+from tests.unit.server.features.rollouts.samples import (
+    FAILING,
+    GOOD,
+    HOOKED,
+    SHORT,
+    SILENT,
+    SLOW,
+    two_steps,
+)
 from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Run, Version
 from waypost._base.protocol.reports.traffic import TrafficSource
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
@@ -11,18 +20,6 @@ from waypost._server.features.rollouts.witnesses import Witnesses
 from waypost.model import Instance, Record
 
 pytestmark = pytest.mark.slow
-
-GOOD = Version(replicas=2)
-FAILING, SLOW = replace(GOOD, errors=0.2), replace(GOOD, slower=5)
-HOOKED = Version(has_hook=True)
-SILENT = [Consumer(lost_reports=1)]
-
-
-def two_steps(hold_s: int) -> RolloutPlan:
-    return RolloutPlan(steps=(50, 100), hold_ms=hold_s * 1000)
-
-
-SHORT = two_steps(20)
 
 
 def test_default_plan_takes_100_seconds_and_leaves_no_split() -> None:

@@ -13,12 +13,13 @@ import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.ports import free_ports
 from tests.support.secured import allow, bearer, connection_string_for
-from tests.support.sites import SiteNetwork
+from tests.support.sites import SiteNetwork, catch_up
 from tests.support.waiting import wait_until
-from tests.support.webhooks import SECRET, Receiver, deploy, receiving
-from tests.unit.server.registry.sites.test_splits import catch_up
+from tests.support.webhooks import ROLLOUT_PATH, SECRET, Receiver, act, deploy, ended, receiving
+from tests.support.webhooks import hook as hook  # noqa: PLC0414
+from tests.support.webhooks import secured as secured  # noqa: PLC0414
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
-from waypost._base.protocol.routing.rollouts import RolloutAction, RolloutRequest, RolloutStatus
+from waypost._base.protocol.routing.rollouts import RolloutRequest, RolloutStatus
 from waypost._client.registry import core_of
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
@@ -29,7 +30,6 @@ from waypost.errors import Invalid
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
-PATH = "/api/v1/rollouts/web"
 SMALL_QUEUE = 16
 
 
@@ -43,43 +43,15 @@ def limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-async def hook() -> AsyncIterator[Receiver]:
-    async with receiving() as receiver:
-        yield receiver
-
-
-@pytest.fixture
 async def server() -> AsyncIterator[LocalServer]:
     async with running_server() as server:
         await deploy(server, "web")
         yield server
 
 
-@pytest.fixture
-async def secured(tmp_path: Path) -> AsyncIterator[LocalServer]:
-    async with running_server(secured_config(tmp_path / "node")) as server:
-        with using_principal(principal_of(server.node, await allow(server, "p", admin=True))):
-            for service in "web", "mail":
-                await deploy(server, service)
-        yield server
-
-
 async def start(server: LocalServer, service: str = "web", **options: Any) -> RolloutStatus:
     request = RolloutRequest(service, "start", "2", RolloutPlan(**{"steps": (10, 50)} | options))
     return await server.features.rollouts.handle(request)
-
-
-async def act(server: LocalServer, action: RolloutAction = "status") -> RolloutStatus:
-    return await server.features.rollouts.handle(RolloutRequest("web", action))
-
-
-async def ended(server: LocalServer) -> RolloutStatus:
-    async def final_status() -> RolloutStatus | None:
-        return None if (status := await act(server)).is_active else status
-
-    status = await wait_until(final_status, "the rollout has ended")
-    assert status is not None
-    return status
 
 
 async def metrics(server: LocalServer, **options: Any) -> dict[str, float]:
@@ -203,8 +175,8 @@ async def test_tenant_reaches_only_its_own_machine(tmp_path: Path, hook: Receive
         token = await allow(server, "near", operate=("web",))
         body = {"version": "2", "notify_url": hook.url}
         relayed = bearer(token) | {"x-forwarded-for": "192.0.2.9"}
-        await server.request(PATH, 400, method="PUT", json=body, headers=relayed)
-        await server.request(PATH, method="PUT", json=body, headers=bearer(token))
+        await server.request(ROLLOUT_PATH, 400, method="PUT", json=body, headers=relayed)
+        await server.request(ROLLOUT_PATH, method="PUT", json=body, headers=bearer(token))
         await hook.wait_for(1)
         await act(server, "abort")
         async with waypost.connect(connection_string_for(server, token), cache_dir=None) as client:
@@ -289,14 +261,16 @@ async def test_secrets_in_urls_reach_no_reader(
         waypost.connect(connection_string_for(secured, admin), cache_dir=tmp_path / "c") as client,
     ):
         await (service := client.service("web")).ready()
-        started = await secured.request(PATH, method="PUT", json=body, headers=bearer(admin))
+        started = await secured.request(
+            ROLLOUT_PATH, method="PUT", json=body, headers=bearer(admin)
+        )
         assert started.json()["check_url"] == hook.url.replace(SECRET, "...")
         await ended(secured)
         await wait_until(lambda: "'rolled_back' of the rollout of web." in caplog.text)
         rule = await wait_until(lambda: service._live.live_view.rule)
         seen = [repr(rule)]
 
-    seen.append((await secured.request(PATH, headers=bearer(reader))).text)
+    seen.append((await secured.request(ROLLOUT_PATH, headers=bearer(reader))).text)
     paths = "splits", "splits/web", "history", "releases/web", "audit", "overview", "status"
     seen += [
         (await secured.request(f"/api/v1/{each}", headers=bearer(admin))).text for each in paths

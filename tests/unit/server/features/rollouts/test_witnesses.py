@@ -4,17 +4,20 @@ from dataclasses import replace
 
 import pytest
 
-from tests.unit.server.features.rollouts.simulation import NEW, OLD, Consumer, Run, Version
-from tests.unit.server.features.rollouts.test_comparison import FAST, fixed, quick
-from tests.unit.server.features.rollouts.test_progress import (
+from tests.unit.server.features.rollouts.samples import (
     FAILING,
+    FAST,
     GOOD,
     HOOKED,
     SHORT,
     SLOW,
+    after_reports,
+    fixed,
+    quick,
     two_steps,
 )
-from waypost._base.protocol.reports.traffic import Counts, InstanceCounts
+from tests.unit.server.features.rollouts.simulation import NEW, Consumer, Run, Version
+from waypost._base.protocol.reports.traffic import Counts
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.features.rollouts.witnesses import IDENTITIES_MAX, PROVIDERS
 
@@ -141,15 +144,6 @@ def test_probes_alone_pass_no_version() -> None:
     run = Run(consumers=[replace(PROBES, is_late=True)])
 
     assert (run.outcome(), run.rollout.label) == ("completed", "not measured")
-
-
-def after_reports(*reports: tuple[str, Counts, Counts]) -> Run:
-    """Return a run in which each witness has reported once on the new and the old version."""
-    run = Run(consumers=[Consumer(name, 0) for name, _, _ in reports], plan=SHORT).until(1)
-    for name, new, old in reports:
-        rows = [InstanceCounts("", NEW, new), InstanceCounts("", OLD, old)]
-        run.progress.add(name, rows, "provider" if name == PROVIDERS else "python")
-    return run
 
 
 @pytest.mark.parametrize("witness", ["shop", PROVIDERS])

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.server.features.traffic.test_traffic import EPOCH_S, TrafficHarness, counts
+from tests.unit.server.features.traffic.harness import EPOCH_S, TrafficHarness, counts
 from waypost._base.protocol.reports.traffic import InstanceCounts, TrafficReport, TrafficSource
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.report_limits import ReportQuota

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from tests.unit.server.features.traffic.test_traffic import TrafficHarness, counts, current_of
+from tests.unit.server.features.traffic.harness import TrafficHarness, counts, current_of
 from waypost._base.protocol.native.diagnostics import ServiceTraffic
 from waypost._base.protocol.reports.traffic import (
     CallCounts,

@@ -4,17 +4,9 @@ import re
 
 import pytest
 
-from tests.support.dig import dig
-from tests.support.nodes import LocalServer
 from tests.support.sites import SiteNetwork
 
 pytestmark = pytest.mark.slow
-
-
-async def hosts(site: LocalServer, name: str) -> str:
-    """Return the last digits of the addresses in the response for a path or a DNS name."""
-    text = (await site.client.get(name)).text if name[0] == "/" else str(await dig(site, name))
-    return "".join(sorted(set(re.findall(r"127\.0\.0\.(\d)", text))))
 
 
 async def test_event_stream_of_several_services_accepts_a_site(network: SiteNetwork) -> None:

@@ -1,17 +1,18 @@
 """Calls to another site follow the split of that site."""
 
-from collections import Counter
-
 import pytest
 
-import waypost
-from tests.support.nodes import LocalServer
-from tests.support.routing import canary_rule, rejecting_rule, write_rule
+from tests.support.dig import hosts
+from tests.support.routing import (
+    canary_rule,
+    declare_calls,
+    loaded_view,
+    rejecting_rule,
+    write_rule,
+)
 from tests.support.secured import administer, allow, connection_string_for
-from tests.support.sites import SiteNetwork, ids
+from tests.support.sites import SPILLING, SiteNetwork, add, catch_up, ids, picks, split, watched
 from tests.support.waiting import wait_until
-from tests.unit.server.api.test_call_settings import declare, loaded_view
-from tests.unit.server.registry.sites.test_apis import hosts
 from waypost._base.protocol.calls.call_settings import CallSettings
 from waypost._base.protocol.native.commands import Attach, Register, Suspect
 from waypost._base.protocol.routing.rules import RoutingRule
@@ -22,32 +23,6 @@ from waypost._server.registry.writes.errors import unwrap
 from waypost.model import NO_PORT, Attachment, Instance
 
 pytestmark = pytest.mark.slow
-SPILLING = ("/v1/health/service/orders?passing", "orders.service.waypost")
-
-
-async def add(site: LocalServer, **versions: int) -> None:
-    """Register one instance for each version, whose id and host end with the given number."""
-    for version, number in versions.items():
-        await site.register("orders", str(number), host=f"127.0.0.{number}", version=version)
-
-
-async def split(site: LocalServer, **shares: float) -> None:
-    await site.features.routing.set_split("orders", shares)
-
-
-async def catch_up(site: LocalServer) -> None:
-    for name in site.registry.unfiltered.site_names[1:]:
-        await site.registry.unfiltered.at_site(name).barrier()
-
-
-async def watched(client: waypost.Registry, name: str) -> waypost.Service:
-    service = client.service(name, "weighted")
-    await service.ready()
-    return service
-
-
-def picks(service: waypost.Service, count: int = 200) -> Counter[str]:
-    return Counter(service.pick().id for _ in range(count))
 
 
 @pytest.mark.needs("consul")
@@ -180,13 +155,13 @@ async def test_call_settings_come_from_the_own_site(
 ) -> None:
     monkeypatch.setattr(observers, "BOOKMARK_NS", 1 << 62)  # A bookmark would also send them.
     b = await network.site("b")
-    await declare(b, CallSettings(server_name="b.invalid"))
+    await declare_calls(b, CallSettings(server_name="b.invalid"))
     await add(b, old=1)
     a = await network.site("a", b=b.native_address)
     await catch_up(a)
     view = await loaded_view(await network.client(a), name)
     assert (len(view.view.records), view.calls) == (1, CallSettings())
 
-    await declare(a, CallSettings(server_name="a.invalid"))
+    await declare_calls(a, CallSettings(server_name="a.invalid"))
 
     await wait_until(lambda: view.calls.server_name == "a.invalid")
