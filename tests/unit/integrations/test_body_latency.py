@@ -9,6 +9,7 @@ import pytest
 import waypost
 from tests.support.replicas import replicas
 from waypost._client.calls import open_body
+from waypost._client.calls.attempt_end import SUCCESS
 from waypost._client.consumer.service import StartedCall
 
 
@@ -25,7 +26,7 @@ def test_response_time_includes_reads_but_not_pauses(monkeypatch: pytest.MonkeyP
     route = waypost.Balancer("static:orders=127.0.0.1:1")._router.find("orders")
     endpoint = route.service.begin(route.service.pool.pick()).endpoint
     started = StartedCall(route.service, endpoint, 0, endpoint.instance)
-    for _ in open_body.OpenBody(route, started, "success").chunks(slow_chunks()):
+    for _ in open_body.OpenBody(route, started, SUCCESS).chunks(slow_chunks()):
         now_ns += 1_000
 
     assert list(route.ended) == [(started, "success", 21)]
@@ -46,7 +47,7 @@ def test_cancellation_counts_only_if_the_body_had_stalled(
     route = waypost.Balancer("static:orders=127.0.0.1:1")._router.find("orders")
     endpoint = route.service.begin(route.service.pool.pick()).endpoint
     body = open_body.OpenBody(
-        route, StartedCall(route.service, endpoint, 0, endpoint.instance), "success"
+        route, StartedCall(route.service, endpoint, 0, endpoint.instance), SUCCESS
     )
     with pytest.raises(KeyboardInterrupt):
         body.read(interrupted)

@@ -56,7 +56,7 @@ class Client:
                 pool = self.pools.of(service, started.endpoint, "orders", None, needs_tls=False)
                 new += pool not in self.open
                 self.open.add(pool)
-                service.release(started)
+                service.forget(started)
         return new
 
 

@@ -13,13 +13,15 @@ The call ``GET http://orders/items`` takes this way:
    carries out one step after another: an instance to try, a ``Wait``, or a ``Return``, which gives
    up. The service's pool in ``_client.balance`` picks the first instance.
 3. The adapter's ``send`` makes the attempt, over a connection from ``instance_pools``.
-4. After a failure, ``next_attempt`` gets the next step from the pure rules in
+4. The call describes the result in an ``AttemptEnd``, and ``attempt_end`` passes that to the pool,
+   the traffic report, the call's own ``report`` and the ``access_log``. If the caller gets a
+   response that is still arriving, ``open_body`` delays this step until the body ends.
+5. After a failure, ``next_attempt`` gets the next step from the pure rules in
    ``_client.balance.retries``.
-5. The attempt lasts until its response body ends, which ``open_body`` follows.
 
-The result of an attempt is described in three ways, each for another reader:
+A failed attempt is described in three ways, each for another reader:
 
-- The *attempt outcome*, such as "overloaded", tells the pool what to learn about the instance.
+- Its ``Outcome``, such as "overloaded", tells the pool what to learn about the instance.
 - Its status, such as "503" or "reset", is counted in the traffic report for the registry.
-- The *failure kind*, such as "refused", tells the retry rules whether to try again.
+- Its ``FailureKind``, such as "refused", tells the retry rules whether to try again.
 """

@@ -147,13 +147,8 @@ class AccessEntry:
         self._attempts.pop()
 
     def hold(self) -> None:
-        """Delay the line until ``close_body`` is called."""
+        """Delay the line until an open body calls ``release``."""
         self._holders += 1
-
-    def close_body(self, status: str) -> None:
-        """End the attempt whose body was open, and queue the line if the call has ended too."""
-        self.end(status)
-        self._release()
 
     def finish(self, *, prefers_response: bool) -> None:
         """End the call, and queue its line unless a body is still open.
@@ -162,9 +157,9 @@ class AccessEntry:
         attempt, if the later ones failed to connect.
         """
         self._prefers_response = prefers_response
-        self._release()
+        self.release()
 
-    def _release(self) -> None:
+    def release(self) -> None:
         """Record that the call or its body has ended. The later of the two queues the line."""
         with counter_lock:
             self._holders -= 1

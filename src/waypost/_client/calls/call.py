@@ -1,4 +1,4 @@
-"""One call to a service: its steps, the outcome of each attempt, and the loops that run it.
+"""One call to a service: its steps, the way in which each attempt ends, and the loops that run it.
 
 Invariants:
 
@@ -17,6 +17,8 @@ from logging import DEBUG, INFO
 from math import inf
 from time import monotonic
 from typing import Any, Final
+
+from msgspec.structs import replace
 
 from waypost._base.net.host_port import join_host_port
 from waypost._base.os.safe_logging import report_fault
@@ -40,9 +42,18 @@ from waypost._client.balance.retries import (
 )
 from waypost._client.calls import access_log
 from waypost._client.calls.adapter import TIMER_ACCURACY, CallAdapter, is_refused_certificate
+from waypost._client.calls.attempt_end import (
+    ROUTINE_SUCCESS,
+    SUCCESS,
+    UNCOUNTED,
+    UNCOUNTED_FAILURE,
+    AttemptEnd,
+    end_attempt,
+)
 from waypost._client.calls.next_attempt import NextAttempt, Step
 from waypost._client.calls.open_body import OpenBody
 from waypost._client.calls.report import (
+    ABANDONED,
     ENDED_BY_CALLER,
     CallRecorder,
     CallReport,
@@ -75,16 +86,11 @@ class BalancedCall[R](CallAdapter[R]):
     The runner gets a step from ``first``. A step is an endpoint to try, a ``Wait``, or a
     ``Return``, which ends the call with ``result``. For an endpoint, the runner calls ``begin``,
     sends the request, and gets the next step from ``after_response`` or ``after_error``. After a
-    wait, it calls ``next_step``. It calls ``finish`` at the end, unless ``needs_finish`` is False.
+    wait, it calls ``next_step``. It calls ``finish`` at the end.
 
-    Each attempt is ended by one of four methods:
-
-    - ``end`` is the normal way. The pool learns the outcome, and the traffic report counts it.
-    - ``abandon`` calls ``end`` for an attempt that the caller has stopped waiting for.
-    - ``release`` only counts the attempt, because its result says nothing about the instance.
-    - ``forget`` leaves no trace of the attempt.
-
-    If the caller gets a response whose body is still arriving, ``OpenBody`` ends the attempt later.
+    ``after_response`` and ``after_error`` describe the attempt in an ``AttemptEnd``, and pass that
+    to ``end``. If the caller gets a response whose body is still arriving, an ``OpenBody`` takes
+    over the attempt, and ends it later.
 
     Attributes:
         ends_s: The time at which the caller's timeout or the deadline expires.
@@ -95,12 +101,10 @@ class BalancedCall[R](CallAdapter[R]):
 
     # The initial state of a call, which is here so that ``__init__`` need not assign it
 
-    # Whether `finish` counts the call as failed. This becomes False once an instance has served the
-    # call, or the caller ends it for its own reasons.
-    counts_as_failed = True
-
-    needs_finish = True
     tried: tuple[str, ...] = ()  # The instance id of each attempt so far.
+
+    # The end of the latest attempt, which decides whether `finish` counts the call as failed.
+    _latest_end: AttemptEnd | None = None
 
     # The time until which the call may be a long poll, or 0 if the request states no deadline.
     _long_poll_until_s = 0.0
@@ -298,7 +302,7 @@ class BalancedCall[R](CallAdapter[R]):
         """Count the call if it has failed, and publish its report if it has one."""
         if self.kept_result is not None:
             self.kept_result = None  # Break the cycle from an error's traceback to this call.
-        if self.counts_as_failed:
+        if self._latest_end is None or self._latest_end.fails_call:
             self.route.service.count_failed_call("failed" if self.tried else "no_instance")
 
         if self._recorder is not None:
@@ -334,70 +338,31 @@ class BalancedCall[R](CallAdapter[R]):
         return waited_s >= PATIENCE_S and self.route.service.pool.is_slow(waited_s * 1e9)
 
     def begin(self, endpoint: TrackedEndpoint) -> StartedCall:
-        """Start an attempt. The result must be passed to one of the methods that end it."""
+        """Start an attempt. The result must reach ``end`` or an ``OpenBody``."""
         self.tried += (endpoint.id,)
         service = self.route.service
         if self._recorder is not None:
             self._recorder.begin_attempt(service, endpoint)
         return service.begin(endpoint, self.is_timed, self._long_poll_until_s, self.page_part)
 
-    def end(
-        self,
-        started: StartedCall,
-        outcome: Outcome | None,
-        status: str = "",
-        error_name: str = "",
-        *,
-        has_response: bool = False,
-    ) -> None:
-        """Record the outcome of an attempt, which is None if the caller stopped waiting.
-
-        ``status`` goes into the traffic report for the registry. ``error_name`` goes into the
-        call's own report, and into the access log if there is no status.
-        """
-        service = started.service
-        request = self.method_and_target() if status in FAILURES else None
-        if self.key is not None and status in RATE_LIMITS:
-            # Count the attempt, but hide it from the pool. The pool might eject the instance,
-            # which would move the key to another one.
-            started.stop()
-            service.traffic.count(started, outcome, None, status, request)
-        else:
-            service.end(
-                started,
-                outcome,
-                status,
-                is_timed=self.is_timed,
-                has_response=has_response,
-                request=request,
-            )
-
-        if outcome in FINAL_OUTCOMES:
+    def end(self, started: StartedCall, end: AttemptEnd) -> None:
+        """End the current attempt."""
+        self._latest_end = end
+        if end.counts_for == "nobody":
+            self.tried = self.tried[:-1]
+        elif end.counts_for == "pool_and_traffic" and end.outcome in FINAL_OUTCOMES:
             self._note_served(started)
-        if self._recorder is not None:
-            self._recorder.end_attempt(started, error_name, logged_status=status or error_name)
 
-    def abandon(self, started: StartedCall, outcome: Outcome | None = None) -> None:
-        """End the call, because the caller has stopped waiting. The pool learns the ``outcome``."""
-        self.end(started, outcome, CANCELED, "abandoned")
-        # A long poll is expected to stay open, and a caller that stops early has probably lost
-        # interest. Any other caller has given up on a slow service, so its call has failed.
-        is_harmless = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
-        self.counts_as_failed = not is_harmless
+        request = None
+        is_timed = self.is_timed
+        if end.status in FAILURES:
+            request = self.method_and_target()
+            if self.key is not None and end.status in RATE_LIMITS:
+                # The pool might eject the instance, which would move the key to another one.
+                end = replace(end, counts_for="traffic")
+                is_timed = False
 
-    def release(self, started: StartedCall, error_name: str) -> None:
-        """End an attempt without recording it as a success or a failure of the instance."""
-        started.service.release(started, is_timed=self.is_timed)
-        if self._recorder is not None:
-            logged_status = CANCELED if error_name == "abandoned" else error_name
-            self._recorder.end_attempt(started, error_name, logged_status)
-
-    def forget(self, started: StartedCall) -> None:
-        """End an attempt that says nothing new about its instance, without counting it."""
-        self.tried = self.tried[:-1]
-        started.service.forget(started)
-        if self._recorder is not None:
-            self._recorder.forget_attempt()
+        end_attempt(self.route, started, end, self._recorder, request, is_timed, None)
 
     def _note_served(self, started: StartedCall) -> None:
         # The service works again, so later calls may wait for an instance if it loses its last one.
@@ -410,57 +375,43 @@ class BalancedCall[R](CallAdapter[R]):
     # Attempts that got a response
 
     def after_response(self, started: StartedCall, response: R, /) -> Step | None:
-        """Record a response. Return the next step, or None if the caller gets this response.
-
-        If the instance has served the call, the attempt ends in one of three ways:
-
-        1. The body is still arriving. ``OpenBody`` ends the attempt when it has been read.
-        2. The call is one of many fast successes. The traffic report counts it, but the pool and
-           the retry budget are skipped to save time.
-        3. Otherwise, ``end`` records everything.
-        """
+        """Record a response. Return the next step, or None if the caller gets this response."""
         endpoint = started.endpoint
         code = getattr(response, self.status_field, 200)
         now_s = monotonic()
         endpoint.ended_s = now_s
 
-        outcome: Outcome = "success"
-        if code >= 400:
+        end = SUCCESS
+        if code >= 300:
             outcome = outcome_of_status(code)
             if code == MISDIRECTED and _is_from_other_service(started.instance, response):
                 return self._after_misdirected(started, response)
             if outcome not in FINAL_OUTCOMES:
                 return self._after_failure_code(started, response, code, outcome)
+            end = AttemptEnd(outcome, status_of_http(code))
 
         # The instance has served the call.
-        self.counts_as_failed = False
         recorder = self._recorder
-        self.needs_finish = recorder is not None or self._next_attempt is not None
         if recorder is not None:
             is_http = self.status_field and not self.is_grpc
             recorder.note_final_status(str(code) if is_http else "OK")
 
-        # The pool needs no statistics for a moment after each fast success of an instance. A call
-        # that has had a failure, or that has a recorder, records them anyway.
-        may_skip_statistics = not self.needs_finish and now_s <= endpoint.skip_recording_until_s
-        status = status_of_http(code) if code >= 300 else ""
+        # The pool and the retry budget need no statistics for a moment after each fast success of
+        # an instance. A call that has had a failure, or that has a recorder, records them anyway.
+        is_plain_call = recorder is None and self._next_attempt is None
+        may_skip_statistics = is_plain_call and now_s <= endpoint.skip_recording_until_s
 
-        if self.has_open_body(response):  # Case 1
+        if self.has_open_body(response):
+            self._latest_end = end  # If the body breaks, it counts the call as failed by itself.
             if not may_skip_statistics:
                 self._note_served(started)
-            report = recorder.complete_attempt_report(started, "") if recorder else None
-            entry = recorder.entry if recorder else None
-            request = self.method_and_target()
-            body = OpenBody(self.route, started, outcome, status, report, request, entry)
+            body = OpenBody(self.route, started, end, recorder, self.method_and_target())
             self.follow(response, body)
             return None
 
-        is_fast_success = not status and now_s - self.began_s <= FAST_CALL_S
-        if may_skip_statistics and is_fast_success:  # Case 2
-            started.stop()
-            started.service.traffic.count(started, outcome, int(now_s * 1e9) - started.began_ns, "")
-        else:  # Case 3
-            self.end(started, outcome, status)
+        if may_skip_statistics and not end.status and now_s - self.began_s <= FAST_CALL_S:
+            end = ROUTINE_SUCCESS
+        self.end(started, end)
         return None
 
     def _after_misdirected(self, started: StartedCall, response: R) -> Step | None:
@@ -479,7 +430,9 @@ class BalancedCall[R](CallAdapter[R]):
         If the call goes on, a complete response is kept as the result in case no retry succeeds.
         """
         status = status_of_http(code)
-        self.end(started, outcome, status, str(code), has_response=code != MISDIRECTED)
+        has_response = code != MISDIRECTED
+        end = AttemptEnd(outcome, status, str(code), has_response=has_response, fails_call=True)
+        self.end(started, end)
         failure = Failure("status", started.endpoint.id, started.instance.version, status)
         self.next_attempt.add(started, failure)
 
@@ -500,19 +453,17 @@ class BalancedCall[R](CallAdapter[R]):
         """Keep an instance's connections open until the caller has read an ended attempt's body.
 
         The connections of an instance without calls in flight may be closed. The reading therefore
-        counts as a call of its own, which has no outcome.
+        is an attempt of its own, which is not counted.
         """
         reading = ended.service.begin(ended.endpoint)
-        self.follow(response, OpenBody(self.route, reading, outcome=None))
+        self.follow(response, OpenBody(self.route, reading, UNCOUNTED))
 
     # Attempts that raised an exception
 
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         """Record the exception that an attempt raised, and return the next step."""
         if not isinstance(error, Exception):  # The caller was canceled or interrupted.
-            self.abandon(started)
-            self.kept_result = error
-            return Return(ENDED_BY_CALLER)
+            return self._after_cancellation(started, error)
 
         if has_mutual_tls(started.instance) and is_refused_certificate(error):
             return self._after_refused_certificate(started, error)
@@ -524,14 +475,23 @@ class BalancedCall[R](CallAdapter[R]):
         elapsed_s = monotonic() - started.began_ns / 1e9
         return self.after_failure(started, error, outcome, self.kind_of(error, outcome, elapsed_s))
 
+    def _after_cancellation(self, started: StartedCall, error: BaseException) -> Step:
+        # A long poll is expected to stay open, and a caller that stops early has probably lost
+        # interest. Any other caller has given up on a slow service, so its call has failed.
+        is_harmless = started.is_long_poll or monotonic() - self.began_s < PATIENCE_S
+        self.end(started, AttemptEnd(None, CANCELED, ABANDONED, fails_call=not is_harmless))
+
+        self.kept_result = error
+        return Return(ENDED_BY_CALLER)
+
     def _after_client_error(self, started: StartedCall, error: Exception) -> Step:
         """End the call with an error for which the request is at fault."""
         if self.is_response(error):
-            self.end(started, "client_error", self.name_of(error))
+            end = AttemptEnd("client_error", status=self.name_of(error))
         else:  # The error arose in the caller, and says nothing about the instance.
-            self.release(started, self.name_of(error))
+            end = AttemptEnd(None, error=self.name_of(error), counts_for="traffic")
+        self.end(started, end)
 
-        self.counts_as_failed = False
         self.kept_result = error
         return Return(ENDED_BY_CALLER)
 
@@ -562,10 +522,13 @@ class BalancedCall[R](CallAdapter[R]):
         )
 
         if kind == "refused" and failure in self.next_attempt.state.failures:
-            self.forget(started)  # A waiting call connects many times, which is only one failure.
+            end = UNCOUNTED_FAILURE  # A waiting call connects many times, which is one failure.
         else:
             status = self.status_of_failure(error, kind, error_name)
-            self.end(started, outcome, status, error_name, has_response=has_response)
+            end = AttemptEnd(
+                outcome, status, error_name, has_response=has_response, fails_call=True
+            )
+        self.end(started, end)
 
         is_reset = kind == "reset"
         if is_reset:
@@ -627,8 +590,7 @@ class SyncCall[R](BalancedCall[R]):
 
             return self.result()
         finally:
-            if self.needs_finish:
-                self.finish()
+            self.finish()
 
     def pause(self, wait: Wait) -> None:
         if wait.subject == "registry":
@@ -670,8 +632,7 @@ class AsyncCall[R](BalancedCall[R]):
 
             return self.result()
         finally:
-            if self.needs_finish:
-                self.finish()
+            self.finish()
 
 
 def shorter(timeout_s: float | None, limit_s: float) -> float | None:

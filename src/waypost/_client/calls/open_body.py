@@ -1,12 +1,5 @@
 """Follows a response body or a WebSocket, because an attempt lasts until that ends.
 
-The end of an attempt is recorded in up to four places:
-
-- The pool gets the outcome, and the time spent waiting for the instance.
-- The traffic report counts the outcome, the status and the latency.
-- The ``AttemptReport`` gets the error, if any.
-- The access log gets the status. The call's line is written when the body has ended.
-
 Invariants:
 
 - The attempt ends exactly once: when the body is complete, breaks, is closed or is dropped.
@@ -17,13 +10,13 @@ Invariants:
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from time import monotonic_ns
-from typing import Any, Final, Literal
+from typing import Any, Final
 
 from waypost._base.protocol.reports.statuses import CANCELED, RESET, TIMEOUT, status_of_close
 from waypost._base.protocol.reports.tally import is_early
 from waypost._client.balance.outcome import Outcome, outcome_of_error
-from waypost._client.calls.access_log import AccessEntry
-from waypost._client.calls.report import AttemptReport
+from waypost._client.calls.attempt_end import UNCOUNTED, AttemptEnd, end_attempt
+from waypost._client.calls.report import ABANDONED, CallRecorder
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall, status_of_error
 
@@ -31,8 +24,8 @@ from waypost._client.consumer.service import StartedCall, status_of_error
 # cancels its last read after 0.1 seconds, although the response is complete by then.
 _STALLED_NS: Final = 250_000_000
 
-# An outcome, or the reason why there is none: the caller gave up, or its deadline passed.
-_Ending = Outcome | Literal["abandoned", "expired"]
+_ABANDONED: Final = AttemptEnd(None, CANCELED, ABANDONED)
+_EXPIRED: Final = AttemptEnd(None, logged_status=TIMEOUT)
 
 _CLOSE = 8
 _PING = 9
@@ -76,15 +69,12 @@ class OpenBody:
 
     __slots__ = (
         "_began_ns",
-        "_entry",
         "_headers_ns",
-        "_is_already_recorded",
-        "_normal_ending",
+        "_normal_end",
         "_open",
-        "_report",
+        "_recorder",
         "_request",
         "_route",
-        "_status",
         "_waited_ns",
     )
 
@@ -92,35 +82,25 @@ class OpenBody:
         self,
         route: Route,
         started: StartedCall,
-        outcome: Outcome | None,
-        status: str = "",
-        report: AttemptReport | None = None,
+        normal_end: AttemptEnd,
+        recorder: CallRecorder | None = None,
         request: tuple[str, str] | None = None,
-        entry: AccessEntry | None = None,
     ) -> None:
         """Take over an attempt whose response headers have just arrived.
 
         Args:
-            outcome: The outcome if the body ends normally. Pass None if the call has already
-                recorded the attempt as failed, and this object only keeps it in flight.
-            status: The status for the traffic report if the body ends normally. "" is a success.
-            report: The attempt's report, which gets the error if the body breaks.
+            normal_end: The end of the attempt if nothing goes wrong with the body. ``UNCOUNTED``
+                applies in any case, so that this object only keeps the attempt in flight.
             request: The request's method and target, for the traffic report.
         """
         started.service.traffic.note_response(started)
         self._route = route
-        self._status = status
-        self._report = report
-        self._is_already_recorded = outcome is None
-
-        # The ending if the body ends normally. It is ignored for an already recorded attempt.
-        self._normal_ending: _Ending = outcome or "abandoned"
-
+        self._normal_end = normal_end
         self._request = request
-        self._entry = entry
 
-        if entry is not None:
-            entry.hold()
+        self._recorder = recorder
+        if recorder is not None:
+            recorder.note_open_body(started)
 
         # The attempt until it ends. `pop` is atomic, so only one thread can end it.
         self._open = [started]
@@ -131,7 +111,8 @@ class OpenBody:
         # The time spent waiting for the instance, without the caller's pauses between reads.
         self._waited_ns = self._headers_ns
 
-        if outcome == "success":  # Let the traffic report count a long stream before it ends.
+        # Let the traffic report count a long stream before it ends.
+        if normal_end.outcome == "success":
             started.service.traffic.open_stream(started, self._headers_ns)
 
     @property
@@ -191,7 +172,7 @@ class OpenBody:
         silent_ns = int(silent_s * 1e9)
         elapsed_ns = monotonic_ns() - self._began_ns
         if _has_stalled(silent_ns, earlier_waits_ns=elapsed_ns - silent_ns):
-            self._give_up()
+            self._end(_ABANDONED)
         else:
             self._waited_ns = elapsed_ns
             self.close()
@@ -207,7 +188,8 @@ class OpenBody:
         This also applies if the caller needs no more of the body. Some SDKs close every stream at
         its last event, and their calls must count as successes.
         """
-        self._end(self._normal_ending, self._status, self._waited_ns)
+        if self._open:
+            self._end(self._normal_end, self._waited_ns)
 
     __del__ = close  # A body that the caller drops without closing it counts as closed.
 
@@ -215,25 +197,20 @@ class OpenBody:
         """End the attempt, because the body broke or the caller stopped waiting for it."""
         is_cancellation = not isinstance(error, Exception)
         if is_cancellation:
-            self._give_up()
+            self._end(_ABANDONED)
         else:
-            self._report_error(type(error).__name__)
             status = status_of_error(error, otherwise=RESET)
-            self._end("failed_after_sending", status, waited_ns=None)
-
-    def _give_up(self) -> None:
-        self._report_error("abandoned")
-        self._end("abandoned", CANCELED, waited_ns=None)
+            self._end(self._describe_error("failed_after_sending", status, type(error).__name__))
 
     def forget(self) -> None:
         """End the attempt without counting it, because the caller has never used it."""
         if self._open:
-            started = self._open.pop()
-            started.service.forget(started)
+            # Without the recorder, the access log gets no line for the call.
+            end_attempt(self._route, self._open.pop(), UNCOUNTED, None, None, False, None)
 
     def expire(self) -> None:
         """End the attempt at its deadline. Only its duration can count against the instance."""
-        self._end("expired", status="", waited_ns=None)
+        self._end(_EXPIRED)
 
     def end_with(self, status: str, outcome: Outcome | None = None) -> None:
         """End the attempt with one of ``STATUSES``, or with "" if nothing went wrong.
@@ -244,45 +221,37 @@ class OpenBody:
             self.close()
             return
 
-        self._report_error(status)
-        self._end(outcome or outcome_of_error(status), status, self._waited_ns)
+        end = self._describe_error(outcome or outcome_of_error(status), status, error=status)
+        self._end(end, self._waited_ns)
 
-    def _report_error(self, error: str) -> None:
-        if self._open and self._report is not None:
-            self._report.error = error
+    def _describe_error(self, outcome: Outcome, status: str, error: str) -> AttemptEnd:
+        # The caller already has the response, so a failure is not retried and fails the call. A
+        # stream that breaks after a long time is exempt, because every deployment ends some.
+        has_failed = outcome in ("failed_after_sending", "overloaded")
+        fails_call = has_failed and is_early(monotonic_ns() - self._began_ns)
+        return AttemptEnd(outcome, status, error, fails_call=fails_call)
 
-    def _end(self, ending: _Ending, status: str, waited_ns: int | None) -> None:
+    def _end(self, end: AttemptEnd, waited_ns: int | None = None) -> None:
         """End the attempt, unless it has ended. ``waited_ns`` is None if it was not measured."""
         try:
             started = self._open.pop()
         except IndexError:
             return
 
-        started.endpoint.ended_s = monotonic_ns() / 1e9
-        started.stop()
+        now_ns = monotonic_ns()
+        started.endpoint.ended_s = now_ns / 1e9
+        if self._normal_end is UNCOUNTED:
+            end = UNCOUNTED
 
-        if self._is_already_recorded:
-            pass  # This object has only kept the attempt in flight.
-        elif ending in ("abandoned", "expired"):
-            self._record_without_outcome(started, status)
-        else:
-            # The traffic report gets the latency of the headers, and the pool gets the whole wait.
-            started.service.traffic.count(started, ending, self._headers_ns, status, self._request)
-            # The caller already has the response, so a failure is not retried and fails the call.
-            # A stream that breaks after a long time is exempt, because every deployment ends some.
-            has_failed = ending in ("failed_after_sending", "overloaded")
-            if has_failed and is_early(monotonic_ns() - started.began_ns):
-                started.service.count_failed_call()
-            self._route.ended.append((started, ending, waited_ns))
+        # The traffic report gets the latency of the headers, and the pool gets the whole wait. If
+        # the attempt was cut short, both get its duration.
+        latency_ns = self._headers_ns
+        if end.outcome is None:
+            latency_ns = now_ns - self._began_ns
+            waited_ns = latency_ns
 
-        if self._entry is not None:
-            self._entry.close_body(TIMEOUT if ending == "expired" else status)
-
-    def _record_without_outcome(self, started: StartedCall, status: str) -> None:
-        """Count and queue an abandoned or expired attempt, with its whole duration."""
-        elapsed_ns = monotonic_ns() - started.began_ns
-        started.service.traffic.count(started, None, elapsed_ns, status, self._request)
-        self._route.ended.append((started, None, elapsed_ns))
+        times = latency_ns, waited_ns
+        end_attempt(self._route, started, end, self._recorder, self._request, True, times)
 
 
 def is_websocket(status: int, headers: Mapping[str, str]) -> bool:

@@ -24,6 +24,8 @@ log = SafeLogger("waypost.integrations")
 # The reason why a call was not retried, if the retry rules have not given another one.
 ENDED_BY_CALLER: Final = "the caller ended the call"
 
+ABANDONED: Final = "abandoned"  # The error of an attempt whose caller has stopped waiting.
+
 
 class AttemptReport(msgspec.Struct):
     """The report of one attempt of a call.
@@ -112,13 +114,17 @@ class CallRecorder:
 
         self.entry = entry  # The entry for the access log, or None if that log is off.
 
+        self._attempt: AttemptReport | None = None  # The latest attempt in the report.
+        self._has_open_body = False
+
     def note_failed_pick(self, service: LiveService, error_name: str) -> None:
         if self.report is not None:
             self.report.attempts.append(AttemptReport(service.pool.explain(None), error_name))
 
     def begin_attempt(self, service: LiveService, endpoint: TrackedEndpoint) -> None:
         if self.report is not None:
-            self.report.attempts.append(AttemptReport(service.pool.explain(endpoint)))
+            self._attempt = AttemptReport(service.pool.explain(endpoint))
+            self.report.attempts.append(self._attempt)
         if self.entry is not None:
             self.entry.begin(endpoint.instance)
 
@@ -127,19 +133,26 @@ class CallRecorder:
         if self.entry is not None:
             self.entry.success = status
 
+    def note_open_body(self, started: StartedCall) -> None:
+        """Report the attempt as a success so far, and delay the log's line until it has ended."""
+        self._has_open_body = True
+        if self._attempt is not None:
+            self._attempt.error = ""
+            self._attempt.seconds = monotonic() - started.began_ns / 1e9
+        if self.entry is not None:
+            self.entry.hold()
+
     def end_attempt(self, started: StartedCall, error: str, logged_status: str) -> None:
         """End the attempt in the report and the log. The strings are empty for a success."""
-        self.complete_attempt_report(started, error)
+        if self._attempt is not None:
+            self._attempt.error = error
+            if not self._has_open_body:
+                self._attempt.seconds = monotonic() - started.began_ns / 1e9
+
         if self.entry is not None:
             self.entry.end(logged_status)
-
-    def complete_attempt_report(self, started: StartedCall, error: str) -> AttemptReport | None:
-        if self.report is None:
-            return None
-        attempt = self.report.attempts[-1]
-        attempt.error = error
-        attempt.seconds = monotonic() - started.began_ns / 1e9
-        return attempt
+            if self._has_open_body:
+                self.entry.release()
 
     def forget_attempt(self) -> None:
         if self.report is not None:

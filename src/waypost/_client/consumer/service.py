@@ -144,11 +144,11 @@ class LiveService:
     The integrations use this class directly, because they need control over instance selection and
     retries. It subscribes to the service's ``LiveView``, until the client finds it unused.
 
-    ``begin`` starts tracking an attempt, and one of three methods must finish it:
+    ``begin`` starts tracking an attempt, and one of these methods must finish it:
 
     - ``end`` passes the result to the pool, which balances the load, and to the traffic report.
-    - ``release`` only counts the attempt in the traffic report.
     - ``forget`` does neither.
+    - ``StartedCall.stop`` leaves it to the caller to inform the pool and the traffic report.
     """
 
     def __init__(
@@ -435,7 +435,7 @@ class LiveService:
         long_poll_until_s: float = 0.0,
         page_part: PagePart | None = None,
     ) -> StartedCall:
-        """Start tracking an attempt, which must be passed to ``end``, ``release`` or ``forget``.
+        """Start tracking an attempt, which the caller must finish as the class describes.
 
         Args:
             is_timed: Whether the attempt becomes overdue if it has no response for ``OVERDUE_S``.
@@ -493,12 +493,6 @@ class LiveService:
 
         self.traffic.count(started, outcome, elapsed_ns if is_timed else None, status, request)
         return elapsed_ns
-
-    def release(self, started: StartedCall, *, is_timed: bool = True) -> None:
-        """Finish an attempt, and count it without affecting the choice of instances."""
-        elapsed_ns = self._clock_ns() - started.began_ns if is_timed else None
-        self.traffic.count(started, None, elapsed_ns, "")
-        started.stop()
 
     def forget(self, started: StartedCall) -> None:
         """Finish an attempt without counting it."""

@@ -83,7 +83,7 @@ def _raise_if_repeat(request: ClientRequest, failure: Failure) -> None:
         raise failure.error
 
 
-def _end_attempt(content: aiohttp.StreamReader, body: OpenBody) -> None:
+def _end_body(content: aiohttp.StreamReader, body: OpenBody) -> None:
     """End an attempt whose response has released its connection."""
     error = content.exception()
     if content.is_eof():
@@ -410,7 +410,7 @@ class _AiohttpCall(AsyncCall[ClientResponse]):
         if response.status == 101:
             response.connection.add_callback(body.close)
         else:
-            response.connection.add_callback(partial(_end_attempt, response.content, body))
+            response.connection.add_callback(partial(_end_body, response.content, body))
 
     def no_instance(self, why: str) -> Exception:
         return aiohttp.ClientConnectorError(self._request.connection_key, OSError(None, why))

@@ -16,13 +16,16 @@ from typing import Any, Final
 from grpc import StatusCode
 
 from waypost._base.protocol.calls.call_target import REJECTED_HEADER, target_of
+from waypost._base.protocol.reports.statuses import CANCELED
 from waypost._base.protocol.reports.tally import is_early
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.outcome import Outcome
 from waypost._client.balance.retries import SHORTEST_S, FailureKind, Return, Wait
+from waypost._client.calls.attempt_end import UNCOUNTED_FAILURE, AttemptEnd
 from waypost._client.calls.call import CONNECT_S, FINAL_OUTCOMES, BalancedCall, shorter
 from waypost._client.calls.grpc_status import PUSHBACK, outcome_of_grpc_status, retry_time_s
 from waypost._client.calls.next_attempt import Step
+from waypost._client.calls.report import ABANDONED
 from waypost._client.calls.request import HeaderItems
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall
@@ -296,38 +299,27 @@ class StreamOrFuture:
         self, code: StatusCode | None = None, details: str = "", trailers: Any = ()
     ) -> None:
         """Record the end of the attempt and of the call. ``code`` is None if there is no status."""
-        call = self._call
-        attempt = self._attempt
-        if attempt is None:
-            pass  # No instance was chosen.
-        elif self._has_given_up and code is StatusCode.UNAVAILABLE:
-            # The failed connection has been recorded already, so leave no trace of this attempt.
-            call.forget(attempt)
-        elif code is None:
-            # The caller has ended the call. Count the attempt, but not for or against the instance.
-            call.release(attempt, "abandoned")
-            call.counts_as_failed = False
-        elif code is StatusCode.DEADLINE_EXCEEDED and call.is_stream:
-            # A deadline is the usual way to limit a stream that has no end, so it is no failure.
-            call.end(attempt, outcome=None, error_name=code.name)
-            call.counts_as_failed = False
-        else:
-            self._record_status(attempt, code, details, trailers)
-        call.finish()
+        if self._attempt is not None:
+            self._call.end(self._attempt, self._describe_end(code, details, trailers))
+        self._call.finish()
 
-    def _record_status(
-        self, attempt: StartedCall, code: StatusCode, details: str, trailers: Any
-    ) -> None:
+    def _describe_end(self, code: StatusCode | None, details: str, trailers: Any) -> AttemptEnd:
         call = self._call
-        outcome = call.outcome_of_status(code, details, trailers)
-        has_instance_failed = outcome not in FINAL_OUTCOMES  # It is no success or client error.
+        if self._has_given_up and code is StatusCode.UNAVAILABLE:
+            return UNCOUNTED_FAILURE  # The failed connection has been recorded already.
+        if code is None:  # The caller has ended the call, which says nothing about the instance.
+            return AttemptEnd(None, error=ABANDONED, logged_status=CANCELED, counts_for="traffic")
+        if code is StatusCode.DEADLINE_EXCEEDED and call.is_stream:
+            # A deadline is the usual way to limit a stream that has no end, so it is no failure.
+            return AttemptEnd(None, error=code.name)
 
         # The registry's traffic report counts every status except a success. The call's own report
         # names an error only if the instance is at fault.
+        outcome = call.outcome_of_status(code, details, trailers)
         status = "" if outcome == "success" else code.name
-        error_name = code.name if has_instance_failed else ""
-        call.end(attempt, outcome, status, error_name)
+        if outcome in FINAL_OUTCOMES:
+            return AttemptEnd(outcome, status)
 
         # A stream that breaks counts as a failed call only if it breaks soon after its start.
         is_old_stream = call.is_stream and not is_early((monotonic() - call.began_s) * 1e9)
-        call.counts_as_failed = has_instance_failed and not is_old_stream
+        return AttemptEnd(outcome, status, error=code.name, fails_call=not is_old_stream)

@@ -26,12 +26,14 @@ from waypost._apps.proxy.outbound.port import LocalPort
 from waypost._apps.proxy.outbound.proxy_call import ProxyCall
 from waypost._base.net.http.stream import REFUSED, ClientStream
 from waypost._base.protocol.calls.destinations import WantedPort
-from waypost._base.protocol.reports.statuses import CONNECT
+from waypost._base.protocol.reports.statuses import CANCELED, CONNECT
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.retries import UNSENT_KINDS, Return, Wait
+from waypost._client.calls.attempt_end import UNCOUNTED, UNCOUNTED_FAILURE, AttemptEnd
 from waypost._client.calls.instance_pools import InstancePools
 from waypost._client.calls.next_attempt import Step
 from waypost._client.calls.open_body import OpenBody
+from waypost._client.calls.report import ABANDONED
 from waypost._client.calls.request import HeaderItems
 from waypost._client.calls.route import Route
 from waypost._client.consumer.service import StartedCall
@@ -179,7 +181,7 @@ class HttpCall(ProxyCall[Attempt]):
                 self.pool.to, partial(self.pool.acquire, endpoint, self.checks_age)
             )
         except Exception as error:  # noqa: BLE001
-            started = self._end_attempt(was_sent=False)
+            started = self._stop_waiting(was_sent=False)
             self._take_step(self.after_error(started, error))
         else:
             self._send(connection)
@@ -225,7 +227,7 @@ class HttpCall(ProxyCall[Attempt]):
 
     # Handling an attempt's result
 
-    def _end_attempt(self, *, was_sent: bool) -> StartedCall:
+    def _stop_waiting(self, *, was_sent: bool) -> StartedCall:
         """Stop waiting for the current attempt, and return it so that it can be ended."""
         started = self.started
         self.started = None
@@ -244,7 +246,7 @@ class HttpCall(ProxyCall[Attempt]):
 
     def on_result(self, attempt: Attempt) -> None:
         """Pass an attempt's response to the caller, or take the call's next step."""
-        started = self._end_attempt(was_sent=True)
+        started = self._stop_waiting(was_sent=True)
         step: Step | None
         if attempt.response is None:
             step = self._after_no_response(started, attempt)
@@ -289,7 +291,7 @@ class HttpCall(ProxyCall[Attempt]):
 
         # The first refusal is not counted, and the call tries the same instance again.
         self._was_refused = True
-        self.forget(started)
+        self.end(started, UNCOUNTED_FAILURE)
         self.limit_to_time_left()
         return started.endpoint
 
@@ -298,10 +300,10 @@ class HttpCall(ProxyCall[Attempt]):
         failures = self.next_attempt.state.failures
         self._caller_may_repeat = all(failure.kind in UNSENT_KINDS for failure in failures)
         if self._connection.is_usable:  # The refusal counts as a failure to connect.
-            self.end(started, error.outcome, CONNECT, self.name_of(error))
+            end = AttemptEnd(error.outcome, CONNECT, self.name_of(error), fails_call=True)
         else:  # The instance has only retired the connection, and the caller will try again.
-            self.forget(started)
-            self.counts_as_failed = False
+            end = UNCOUNTED
+        self.end(started, end)
 
         why = f"the request exceeds {self.forwarder.kept_bytes_max // 1024} KiB"
         error.add_note(f"Waypost made no further attempt, because {why}.")
@@ -328,7 +330,7 @@ class HttpCall(ProxyCall[Attempt]):
     def cancel(self) -> None:
         if self.started is not None:
             if self.attempt is None:  # The attempt is still waiting for its connection.
-                self.after_error(self._end_attempt(was_sent=False), asyncio.CancelledError())
+                self.after_error(self._stop_waiting(was_sent=False), asyncio.CancelledError())
             else:
                 self._cancel_sent_attempt(self.attempt)
         self.finish()
@@ -341,19 +343,19 @@ class HttpCall(ProxyCall[Attempt]):
 
         if to_blame == "caller":
             error = bad_request("The caller left before its request was complete.")
-            self.after_error(self._end_attempt(was_sent=True), error)
+            self.after_error(self._stop_waiting(was_sent=True), error)
         elif to_blame == "instance" or self.is_overdue(waited_s):
             self._after_callers_timeout(waited_s)
         else:
-            self.after_error(self._end_attempt(was_sent=True), asyncio.CancelledError())
+            self.after_error(self._stop_waiting(was_sent=True), asyncio.CancelledError())
 
     def _after_callers_timeout(self, waited_s: float) -> None:
         self.ends_s = 0  # No time is left for a retry.
-        started = self._end_attempt(was_sent=True)
+        started = self._stop_waiting(was_sent=True)
         if started.is_long_poll:
             # A long poll is meant to wait, so this does not count as a failed call. The balancer
             # still learns that the instance has not responded.
-            self.abandon(started, "failed_after_sending")
+            self.end(started, AttemptEnd("failed_after_sending", CANCELED, ABANDONED))
         else:
             self.after_error(started, timeout_error(waited_s, "the caller's timeout"))
 
@@ -380,8 +382,7 @@ class HttpCall(ProxyCall[Attempt]):
         self.forwarder.refuse(error)
 
     def _respond(self, attempt: Attempt) -> None:
-        if self.needs_finish:  # Most successful calls have nothing left to report.
-            self.finish()
+        self.finish()
 
         if self._host_rewriter is not None and attempt.response is not None:
             self._host_rewriter.point_redirect_to_proxy(

@@ -48,6 +48,7 @@ from waypost._base.protocol.reports.statuses import status_of_http
 from waypost._base.protocol.reports.tally import PagePart
 from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.outcome import Outcome
+from waypost._client.calls.attempt_end import AttemptEnd
 from waypost._client.calls.call import BalancedCall
 from waypost._client.calls.next_attempt import Step
 from waypost._client.consumer.service import LiveService, StartedCall
@@ -601,5 +602,6 @@ def _end_outside_page_load(call: BalancedCall[Attempt], started: StartedCall, co
 
     status = status_of_http(code)  # This is "" if the code means success.
     outcome: Outcome = "client_error" if status else "success"
-    call.end(without_page, outcome, status=status, error_name=status, has_response=True)
+    end = AttemptEnd(outcome, status, error=status, has_response=True, fails_call=True)
+    call.end(without_page, end)
     call.limit_to_time_left()  # The next attempt must end by the deadline of the call.

@@ -25,6 +25,7 @@ from waypost._base.net.tunnel import TunnelEnd
 from waypost._base.protocol.calls.destinations import tcp_destination_of
 from waypost._base.protocol.reports.traffic import PATIENCE_S
 from waypost._client.balance.endpoint import TrackedEndpoint
+from waypost._client.calls.attempt_end import UNCOUNTED
 from waypost._client.calls.call import AsyncCall
 from waypost._client.calls.mutual_tls import secured
 from waypost._client.calls.next_attempt import Step
@@ -159,7 +160,7 @@ class _TcpCall(ProxyCall[TunnelEnd], AsyncCall[TunnelEnd]):
     def after_error(self, started: StartedCall, error: BaseException) -> Step:
         if self._caller.mode != "http2":
             return super().after_error(started, error)
-        self.forget(started)  # The switch to HTTP/2 has canceled the attempt, which was no call.
+        self.end(started, UNCOUNTED)  # The switch to HTTP/2 has canceled it, so it was no call.
         raise error
 
     def finish(self) -> None:
