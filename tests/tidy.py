@@ -3,7 +3,8 @@
 import ast
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
+from importlib.util import resolve_name
 from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
@@ -16,6 +17,9 @@ VAGUE_MODULE_NAMES = {"utils", "util", "helpers", "helper", "common", "base", "m
 TEST_NAME_LENGTH_MAX = 80
 """A test that needs a longer name checks several behaviors, or belongs in a module of its own."""
 VAGUE_TEST_NAME = re.compile(r"test_(a|an|the|it|its|what|who|whoever|nobody)_")
+DOTTED_TEST_MODULE = re.compile(r"\btests(?:\.\w+)*?\.test_\w+")
+RUNS_IN_RELEASES = "tests.system.upgrades.catalog_logs"
+"""This script imports a test module of an earlier release, which can no longer change."""
 POSSESSIVE_GROUP = re.compile(r"(?<![\\(])\)[*+?]\+")
 CLIENT_CALLS = {
     "getLogger": (
@@ -112,6 +116,33 @@ def name_problems(name: str) -> Iterator[str]:
         yield f"{name} has over {TEST_NAME_LENGTH_MAX} characters. State one behavior briefly."
 
 
+def import_problems(module: ast.Module, name: str, test_modules: Set[str]) -> Iterator[str]:
+    """Yield the places where the module with a dotted name imports one of the test modules.
+
+    Strings count too, because they may be programs or arguments of ``import_module``.
+    """
+    package = name.rpartition(".")[0]
+    for node in ast.walk(module):
+        match node:
+            case ast.Import():
+                imported = {alias.name for alias in node.names}
+            case ast.ImportFrom():
+                source = resolve_name("." * node.level + (node.module or ""), package)
+                imported = {source, *(f"{source}.{alias.name}" for alias in node.names)}
+            case ast.Constant(value=str(text)):
+                imported = set(DOTTED_TEST_MODULE.findall(text))
+            case _:
+                continue
+
+        for other in sorted((imported - {name}) & test_modules):
+            yield f"Line {node.lineno} imports {other}. Move the shared code to a helper module."
+
+
+def dotted_name(path: Path) -> str:
+    """Return the name under which a file in the repository is imported."""
+    return ".".join(path.relative_to(ROOT).with_suffix("").parts)
+
+
 def missing_paths() -> Iterator[str]:
     """Yield the files and directories that the pages in ``MAPS`` name but that do not exist."""
     text = "".join((ROOT / page).read_text(encoding="utf-8") for page in MAPS)
@@ -136,10 +167,17 @@ def main() -> int:
         inner = path.relative_to(PACKAGE).as_posix()
         problems += (f"{where}: {problem}" for problem in client_problems(module, inner))
         problems += (f"{where}: {problem}" for problem in variable_problems(module, inner))
+
+    test_modules = set(map(dotted_name, (ROOT / "tests").rglob("test_*.py")))
     for path in sorted({*(ROOT / "tests").rglob("*.py"), *(ROOT / "simulator").rglob("*.py")}):
         module = ast.parse(path.read_bytes())
+        where = path.relative_to(ROOT)
         for name in names_of_tests(module):
-            problems += (f"{path.relative_to(ROOT)}: {problem}" for problem in name_problems(name))
+            problems += (f"{where}: {problem}" for problem in name_problems(name))
+        if (importer := dotted_name(path)) != RUNS_IN_RELEASES:
+            imports = import_problems(module, importer, test_modules)
+            problems += (f"{where}: {problem}" for problem in imports)
+
     for problem in problems:
         print(problem)
     return 1 if problems else 0
