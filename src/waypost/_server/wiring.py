@@ -43,9 +43,9 @@ from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.traffic.gateway_reports import AddressIndexes, AttemptReports
 from waypost._server.features.traffic.load_rounds import LoadRounds
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.dialer import Dialer
+from waypost._server.transport.webhooks import Webhooks
 lazy from waypost._client.probes.script_probe import Scripts
 
 

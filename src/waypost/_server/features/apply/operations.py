@@ -44,12 +44,12 @@ from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.mtls.service_certificates import require_secured
-from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, visible_identities
 from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
+from waypost._server.transport.webhooks import Webhooks
 from waypost.errors import Denied, Invalid, Rejected
 from waypost.model import ServiceName, namespace_of
 

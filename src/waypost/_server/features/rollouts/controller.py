@@ -27,11 +27,11 @@ from waypost._server.features.rollouts.external_checks import ExternalChecks
 from waypost._server.features.rollouts.fleet import Fleet
 from waypost._server.features.rollouts.progress import Progress, has_calls
 from waypost._server.features.traffic.reports import Traffic
-from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, batches
 from waypost._server.runtime.scheduler import scheduler
 from waypost._server.tenants import tenant_of
+from waypost._server.transport.webhooks import Webhooks
 from waypost.errors import Rejected, Unavailable
 from waypost.model import Revision, ServiceName
 from waypost.model._limits import RULE_ITEMS_MAX

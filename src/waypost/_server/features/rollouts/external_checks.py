@@ -16,12 +16,12 @@ from waypost._base.protocol.routing.rules import Rollout
 from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.rollouts.decisions import current_status
 from waypost._server.features.rollouts.progress import Progress
-from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.node import Node
 from waypost._server.registry.peers import Channel
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
+from waypost._server.transport.webhooks import Webhooks
 from waypost.model import ServiceName
 
 # The interval between the calls in one step. Business metrics rarely change faster.

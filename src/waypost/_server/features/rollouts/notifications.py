@@ -23,7 +23,6 @@ from waypost._server.catalog.tables.ownership import ROUTING
 from waypost._server.features.rollouts.controller import RolloutController
 from waypost._server.features.rollouts.explanations import status_of
 from waypost._server.features.rollouts.fleet import Fleet
-from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.peers import Channel
@@ -31,6 +30,7 @@ from waypost._server.runtime.chunking import in_slices
 from waypost._server.runtime.locks import Slots
 from waypost._server.runtime.scheduler import ACCOUNT
 from waypost._server.tenants import SharedLimit
+from waypost._server.transport.webhooks import Webhooks
 from waypost.errors import WaypostError
 from waypost.model import Revision, ServiceName
 

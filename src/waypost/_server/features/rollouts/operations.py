@@ -27,12 +27,12 @@ from waypost._server.catalog.routing import rollouts as transitions
 from waypost._server.catalog.routing.rollouts import Running
 from waypost._server.features.rollouts.controller import RolloutController
 from waypost._server.features.rollouts.routing import RoutingOperations, take_listed
-from waypost._server.features.webhooks import Webhooks
 from waypost._server.registry.auth import principals
 from waypost._server.registry.auth.principals import PRINCIPAL, is_allowed, require
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import cooperatively, in_slices
 from waypost._server.tenants import tenant_of
+from waypost._server.transport.webhooks import Webhooks
 from waypost.errors import Invalid, Rejected, UnknownRollout
 from waypost.model import ServiceName, validate_service
 from waypost.model._names import command_argument

@@ -23,9 +23,9 @@ from waypost._base.protocol.routing.rollouts import RolloutRequest, RolloutStatu
 from waypost._client.registry import core_of
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.cluster.node_config import NodeConfig
-from waypost._server.features import webhooks
 from waypost._server.features.rollouts import controller, external_checks, notifications
 from waypost._server.registry.auth.principals import principal_of, using_principal
+from waypost._server.transport import webhooks
 from waypost.errors import Invalid
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
