@@ -41,7 +41,7 @@ async def write_rule(server: Server, service: str, rule: RoutingRule) -> int:
 
 async def declare_calls(server: Server, calls: CallSettings | None) -> None:
     files = Apply("git", {"orders": DeclaredService(calls=calls)})
-    await server.features.configuration.handle(ConfigurationRequest("apply", files))
+    await server.features.apply.handle(ConfigurationRequest("apply", files))
 
 
 async def loaded_view(client: waypost.Registry, name: str) -> LiveView:

@@ -16,7 +16,7 @@ from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.applications.operations import ApplicationOperations
 from waypost._server.features.applications.standings import Standings
-from waypost._server.features.apply.operations import ConfigurationOperations
+from waypost._server.features.apply.operations import ApplyOperations
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
@@ -125,7 +125,7 @@ def build_features(
         reachability=reachability,
         standings=standings,
         identities=identities,
-        configuration=ConfigurationOperations(
+        apply=ApplyOperations(
             registry, identities, protection, issuers, webhooks, controller.callers_of
         ),
         protection=protection,

@@ -19,7 +19,7 @@ from waypost._server.registry.auth.principals import OperatorPrincipal, using_pr
 async def actions(server: Server, configuration: Apply) -> list[str]:
     request = ConfigurationRequest("apply", configuration)
     with using_principal(OperatorPrincipal(server.node.writes)):
-        result = await server.features.configuration.handle(request)
+        result = await server.features.apply.handle(request)
     return [each.action for each in result.changes]
 
 

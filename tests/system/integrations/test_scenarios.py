@@ -237,7 +237,7 @@ async def client(
         name, address = f"orders-{ADAPTERS.index(adapter)}", str(server.native_address)
         calls = (PROXIED_METHODS if adapter == "grpc proxy" else {}) | (scenario.calls or {})
         files = Apply(name, {name: DeclaredService(calls=CallSettings(**calls))})
-        await server.features.configuration.handle(ConfigurationRequest("apply", files))
+        await server.features.apply.handle(ConfigurationRequest("apply", files))
         provider = await stack.enter_async_context(waypost.connect(address))
         registrations = [await provider.register(name, port=port) for port in ports]
         for _ in range(scenario.silent):

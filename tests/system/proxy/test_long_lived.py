@@ -119,7 +119,7 @@ async def test_setting_keeps_the_connections(server: LocalServer, connection: Co
     async with connection.open("tcp"):
         declared = DeclaredService(calls=CallSettings(keep_connections=True))
         request = ConfigurationRequest("apply", Apply("test", {"db": declared}))
-        await server.features.configuration.handle(request)
+        await server.features.apply.handle(request)
         await connection.register("a", connection.other_port)
         assert await connection.is_open()
 
@@ -134,7 +134,7 @@ async def test_setting_holds_for_a_connection_that_awaited_the_first_instance(
     monkeypatch.setattr(Route, "pause", catch_up_slowly)
     declared = DeclaredService(calls=CallSettings(keep_connections=True))
     request = ConfigurationRequest("apply", Apply("test", {"db": declared}))
-    await server.features.configuration.handle(request)
+    await server.features.apply.handle(request)
 
     async with connection.open("tcp", is_early=True):
         await connection.register("a", connection.other_port)

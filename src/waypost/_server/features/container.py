@@ -8,7 +8,7 @@ from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
 from waypost._server.features.applications.operations import ApplicationOperations
 from waypost._server.features.applications.standings import Standings
-from waypost._server.features.apply.operations import ConfigurationOperations
+from waypost._server.features.apply.operations import ApplyOperations
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
@@ -39,7 +39,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     standings: Standings
 
     identities: IdentityOperations
-    configuration: ConfigurationOperations
+    apply: ApplyOperations
     protection: ServiceProtection
     logins: Logins
     workload_logins: WorkloadLogins

@@ -220,7 +220,7 @@ class _WebhookOrigins:
         return self._origin
 
 
-class ConfigurationOperations:
+class ApplyOperations:
     """The operations behind ``waypost apply``, ``diff`` and ``export``."""
 
     def __init__(
