@@ -1,6 +1,6 @@
 """Translate the well-known facts of an instance to and from the places where frameworks keep them.
 
-The *facts* are the version, the zone, TLS, the protocol, the weight and the named ports. The table
+These facts are the version, the zone, TLS, the protocol, the weight and the named ports. The table
 is in docs/reference/apis/index.md. A field of an API takes precedence over the metadata.
 
 Spring, Kratos, Hertz and Kitex, which are named below, are frameworks whose clients read the facts.

@@ -1,12 +1,12 @@
 """Record what an API adds to the instances that it shows, so that a registration can undo it.
 
-The response in which an API shows an instance to clients is called an *instance listing*. It adds
-metadata, such as the version and the zone (see ``facts``). It may also replace the weight that the
-provider registered with an equivalent weight, which makes clients follow the traffic split.
+When an API lists an instance for clients, it adds metadata, such as the version and the zone (see
+``facts``). It may also replace the weight that the provider registered with an equivalent weight,
+which makes clients follow the traffic split.
 
 Some tools read an instance from a listing, change one field and register the result. The additions
 would then be stored and become outdated. A listing therefore records its changes in the metadata,
-as comma-separated *items*. For example::
+separated by commas. For example::
 
     "waypost-added": "version,zone,Tags,weights:30:1:1"
 

@@ -7,21 +7,14 @@ combines those that face the registry. ``features/agents`` is the registry's sid
 
 A Consul request arrives in ``consul``, which admits it and sends it to the node through
 ``tunnels``. ``consul_reads`` stores the response to a read in the ``cache``, by the rules in
-``lookups``. ``consul_writes`` stores a registration in the ``journal``. After an outage,
-``reconciler`` finds what the registry lacks, and ``replay`` sends it again. ``dns`` and ``xds``
-forward their protocols in the same way, and share the cache.
+``lookups``, which favor the reads that find services or their instances. ``consul_writes`` stores a
+registration in the ``journal``. After an outage, ``reconciler`` finds what the registry lacks, and
+``replay`` sends it again. ``dns`` and ``xds`` forward their protocols in the same way, and share
+the cache.
 
-Terms:
-
-- A *side link* is a further connection to the node for native requests.
-- A *lookup* is a read that finds services or their instances.
-- The *default token* is the token that the agent lends to clients that send none.
-- The *journal* has the latest request about each service, check and maintenance flag of this
-  machine, which is the *request subject*. A request is *pending* while the registry may lack it,
-  and *confirmed* once the registry has applied it.
-- A *position* is the number of an arrival or a confirmation in the journal. One counter numbers
-  both, so the order of any two events is known.
-- The agent is *in sync* once it has sent the registrations that the registry lacked.
+The *journal* has the latest request about each service, check and maintenance flag of this machine.
+Once the agent has sent all that the registry lacked, it is in sync. A client that sends no token
+borrows the agent's default token.
 
 Everything that the agent limits is divided among accounts. A request's account is the identity of
 its token, or the client's address while that identity is unknown (see ``accounts``).

@@ -114,8 +114,8 @@ class Entry(msgspec.Struct, kw_only=True, gc=False):
     # True if the entry is written to the file, and False if it stays in memory.
     is_saved: bool = True
 
-    # The positions of the response's services in the array of *change counters*, which the node
-    # sends the agent each second. When a service changes, its counter advances.
+    # The positions of the response's services in the array of change counters, which the node sends
+    # the agent each second. When a service changes, its counter advances.
     counters: tuple[int, ...] = ()
 
     # The values of the entry's `counters` before the request was sent, or b"" to force a refresh.

@@ -3,11 +3,11 @@
 The registry lists the checks, so they survive a restart of the agent. The timing and thresholds
 are those of a node (see ``features.checks``), and probes continue during an outage.
 
-A probe's result that changes the check's state becomes its *finding*. The agent sends the finding
-to the registry until the catalog has it.
+If a probe's result changes the check's state, the agent sends that result to the registry until the
+catalog has it.
 
 Each check counts toward the account of its owner, and each account gets a fair share of the probes
-and of each batch of findings.
+and of each batch of results.
 
 The requests for listings and results can fail while the agent's heartbeats still succeed, and the
 catalog would then keep outdated statuses. ``CheckExchange`` therefore measures how long these
@@ -85,17 +85,17 @@ class LatestResult(NamedTuple):
 class CheckTracker:
     """Compares what the probes of one check have found with what the catalog has.
 
-    ``record`` sets a new finding. For as long as the catalog may lack it (``needs_report``), the
-    agent builds a report with ``to_report``, calls ``mark_sent``, and sends the report. It calls
-    ``confirm`` once the registry has stored the report.
+    ``record`` sets the latest result. For as long as the catalog may lack it (``needs_report``),
+    the agent builds a report with ``to_report``, calls ``mark_sent``, and sends the report. It
+    calls ``confirm`` once the registry has stored the report.
     """
 
     def __init__(self, in_catalog: CheckState) -> None:
         # The check's definition, and the state that the catalog is known to have.
         self.in_catalog = in_catalog
-        self.latest: LatestResult | None = None  # The latest finding, or None before the first one.
+        self.latest: LatestResult | None = None  # None before the first result.
         # Whether the check is critical only because its probes time out. The agent tracks this
-        # itself, because the catalog may not receive every finding.
+        # itself, because the catalog may not receive every result.
         self._has_only_timed_out = in_catalog.has_timed_out
         # True if a report was sent, and it is unknown whether the registry has stored it.
         self._awaits_confirmation = False
@@ -106,7 +106,7 @@ class CheckTracker:
 
     @property
     def has_unsent_status(self) -> bool:
-        """Whether the catalog may lack the status of the finding."""
+        """Whether the catalog may lack the status of the latest result."""
         if self.latest is None:
             return False
         timeout_became_failure = self.in_catalog.has_timed_out and not self._has_only_timed_out
@@ -115,7 +115,7 @@ class CheckTracker:
 
     @property
     def needs_report(self) -> bool:
-        """Whether the catalog may lack the status or the output of the finding."""
+        """Whether the catalog may lack the status or the output of the latest result."""
         if self.latest is None:
             return False
         return self.has_unsent_status or self.latest.abbreviated_output != self.in_catalog.output
@@ -123,7 +123,7 @@ class CheckTracker:
     def record(
         self, status: CheckStatus, output: str, *, is_timeout: bool, is_answered: bool
     ) -> None:
-        """Make the result of a probe the new finding."""
+        """Store the result of a probe as the latest one."""
         had_no_other_failure = self.status != "critical" or self._has_only_timed_out
         self._has_only_timed_out = is_timeout and had_no_other_failure
         self.latest = LatestResult(status, output, abbreviated(output), is_answered)
@@ -188,7 +188,7 @@ class _LimitedProbes:
 
 class LocalChecks:
     def __init__(self, dialer: Dialer, on_change: Callable[[], None]) -> None:
-        """Set up the checks. ``on_change`` is called when a check has a new finding to report."""
+        """Set up the checks. ``on_change`` is called when a check has a new result to report."""
         self._on_change = on_change
         self._probes = _LimitedProbes(dialer)
         self._running: dict[CheckKey, _RunningCheck] = {}
@@ -396,7 +396,7 @@ class _RunningCheck:
         return is_other_failure(self.tracker.in_catalog.check, latest.output, _output_of(result))
 
     def _record(self, result: ProbeResult) -> None:
-        """Make a probe's result the check's new finding, and have it reported."""
+        """Store a probe's result as the check's latest one, and have it reported."""
         self.tracker.record(
             result.status,
             _output_of(result),

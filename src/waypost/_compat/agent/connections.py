@@ -1,11 +1,21 @@
 """Hold an agent's connections to the one node that it currently uses.
 
-The client library's ``Channel`` chooses the node and fails over. The channel's own connection
-carries only the agent's heartbeats, which are always small, so no client can delay them and make
-the agent's session expire. All other work uses further connections to the same node: tunnels, and
-links that are open only while they are in use.
+An agent has three kinds of connection, which all go to the node's native port:
 
-If the node lacks an API that the agent forwards to it, the agent looks for another node.
+1. The main connection belongs to the client library's ``Channel``, which chooses the node and fails
+   over. It carries only the agent's heartbeats, which are always small, so no client can delay them
+   and make the agent's session expire.
+2. An ``ExtraConnection`` carries one other kind of native request, such as DNS queries. Its first
+   request opens it, and it closes after ``IDLE_S`` without one.
+3. ``Tunnels`` are a pool of connections that each carry one forwarded HTTP request or xDS stream at
+   a time.
+
+``NodeConnections`` makes the last two kinds follow the first. The agent calls ``close_tunnels``
+when it loses its node or the node hangs, which closes both kinds. While it has no node, ``main``
+and ``tunnels`` are None. ``open_tunnels`` lets requests go to the new or recovered node.
+
+The response to each heartbeat lists the APIs that the node serves. If one that the agent forwards
+is missing, ``NeededApis`` makes the channel look for another node.
 """
 
 import asyncio
@@ -130,7 +140,7 @@ class NeededApis:
 
 
 class NodeConnections:
-    """The channel of one agent, and the tunnels and links that follow it to each node."""
+    """The channel of one agent, and the other connections, which follow it to each node."""
 
     def __init__(
         self,
@@ -149,7 +159,7 @@ class NodeConnections:
         # The HTTP connections, or None while the agent is disconnected or its node hangs.
         self.tunnels: Tunnels | None = None
         self._extras: list[ExtraConnection] = []
-        self._sync = sync
+        self._sync = sync  # Its `reason` tells a request why the agent has no node.
         self._on_tunnels_open = on_tunnels_open
 
         # What a tunnel tells the node about the agent.
@@ -180,6 +190,7 @@ class NodeConnections:
         return await open_connection(connection.address, CONNECT_TIMEOUT_S, self.channel.identity)
 
     def derive_own_address(self, connection: NodeConnection) -> None:
+        """Set ``own_address`` to the configured address, or else to that of a new connection."""
         self.own_address = self._advertise or connection.local_host
         # A loopback address is useless to other machines. It means that the node runs on this
         # machine, so the node's public host is also the agent's.
@@ -207,7 +218,7 @@ class NodeConnections:
         )
 
     def close_tunnels(self) -> None:
-        """Close the tunnels and the links. The channel stays open."""
+        """Close the tunnels and the extra connections. The channel stays open."""
         if self.tunnels is not None:
             self.tunnels.close()
         self.tunnels = None

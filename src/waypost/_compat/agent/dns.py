@@ -8,9 +8,9 @@ others, so there are three queues, each with its own connection:
 
 1. Every query starts in the queue for internal names. If the node would need an upstream server, it
    says so instead of answering, and the agent sends the query again in one of the other two queues.
-2. The *external* queue has the queries for names outside the registry.
-3. The *host names* queue has the queries for services whose instances were registered with a host
-   name instead of an IP address.
+2. The second queue has the queries for names outside the registry.
+3. The third queue has the queries for services whose instances were registered with a host name
+   instead of an IP address.
 
 An account may hold no more of a queue than it leaves free. One busy account can thus fill half of a
 queue, the next one a quarter, and so on (see ``SharedLimit``). The account is the client's address,

@@ -2,15 +2,14 @@
 
 There are two kinds of entries:
 
-- An *answer copy* is the node's complete answer to a question, from which the agent can build a
-  reply of any size. It is refreshed in the background. The agent sends the digest of its copy with
-  each query, so that the node can omit a copy that the agent already has.
-- A *verbatim* entry is a DNS reply as it arrived. It is stored if the node provides no copy, as for
-  an external name. It serves only the same query again, and is never refreshed.
+- A copy of the node's complete answer to a question, from which the agent can build a reply of any
+  size. It is refreshed in the background. The agent sends the digest of its copy with each query,
+  so that the node can omit a copy that the agent already has.
+- A single DNS reply, verbatim. It is stored if the node provides no copy, as for an external name.
+  It serves only the same query again, and is never refreshed.
 
-Two flags of an entry make a full cache evict it early. The *disposable* entries go first, which are
-those that any made-up name yields. The *minor* entries go next, which are the verbatim ones and the
-copies without records.
+A full cache first evicts the entries that any made-up name yields (``is_disposable``), and then the
+verbatim replies and the copies without records (``is_minor``).
 """
 
 from typing import Final, NamedTuple

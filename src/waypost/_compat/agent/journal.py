@@ -2,8 +2,11 @@
 
 The journal keeps the requests that change a service, a check or a maintenance flag of this machine,
 and the logouts. For example, ``PUT /v1/agent/service/deregister/web-1`` becomes a removal with the
-kind "service" and the id "web-1". It holds the latest request about each subject, separately for
-each token. An account and a tenant may each fill only a share of the journal.
+kind "service" and the id "web-1". The journal holds the latest request about each such subject,
+separately for each token. An account and a tenant may each fill only a share of the journal.
+
+A request is pending while the registry may lack it, and confirmed once the registry has applied it.
+One counter gives each arrival and each confirmation its position, so the order of any two is known.
 """
 
 import asyncio

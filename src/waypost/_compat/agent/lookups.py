@@ -12,8 +12,8 @@ The Consul API, DNS and xDS share these rules:
 an outage would resolve to the instances of an earlier deployment. An entry is refreshed for one of
 two reasons:
 
-- Its services have changed. The node sends *change counters* with the response to each heartbeat,
-  and the entry's ``stamp`` has the values that its counters had when it was fetched. If the values
+- Its services have changed. The node sends change counters with the response to each heartbeat, and
+  the entry's ``stamp`` has the values that its counters had when it was fetched. If the values
   differ now, the entry is outdated.
 - It is old: it was neither fetched nor tried for ``AGE_S_MAX`` (see ``Entry.checked_s``).
 

@@ -14,9 +14,10 @@ A request either registers or removes its subject. The comparison has two cases:
 - The session is unchanged, so the listing is right. ``drop_obsolete`` forgets the requests that it
   contradicts, so that the agent never undoes a removal by an operator or by a failing check.
 
-The removal of an *inline* check needs special care. Say that a client registers the service "web"
-with a check in the same request, and later removes only that check. Repeating the registration of
-"web" would bring the check back. The removal is therefore kept, and is repeated afterward.
+The removal of a check that came with its service needs special care. Say that a client registers
+the service "web" with a check in the same request, and later removes only that check. Repeating the
+registration of "web" would bring the check back. The removal is therefore kept, and is repeated
+afterward.
 """
 
 import asyncio

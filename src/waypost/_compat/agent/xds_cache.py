@@ -16,7 +16,7 @@ An entry's key is a token key and a subject. The subject has the namespace and t
 An entry's account only says whose share of the cache the entry uses.
 
 The node reports a change counter for each service about once per second. The agent calls
-``refresh`` when that differs from an entry's counter stamp.
+``refresh`` when that differs from an entry's ``stamp``.
 """
 
 import time
@@ -73,8 +73,8 @@ class _Contents(NamedTuple):
 class XdsCache:
     """The xDS entries in an agent's cache.
 
-    A stream *follows* an entry if it has received the entry's resources and is still open. The node
-    pushes changes on that stream, so the entry can stay current without being fetched.
+    While the stream that has received an entry's resources is open, the node pushes changes on it.
+    The stream then follows the entry, so the entry can stay current without being fetched.
     """
 
     def __init__(self, session: AgentSession, lookups: Lookups) -> None:

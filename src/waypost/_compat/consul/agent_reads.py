@@ -1,8 +1,7 @@
 """Handlers for the read endpoints under ``/v1/agent`` and ``/v1/status``.
 
 Clients with different tokens can register the same id on one node. Most clients then see all of
-those entries, but Nomad must see only the *original entry*, the one to which it most likely gave
-that id.
+those entries, but Nomad must see only the one to which it most likely gave that id.
 """
 
 import hashlib

@@ -22,9 +22,9 @@ Grants decide what a response shows, so a change of the client's grants counts a
 topic (see ``WithGrants``).
 
 A service with instances at other sites is an exception, because no single revision orders its
-changes. It has a *timed index* instead, which ``spill_over`` builds from a time and a checksum.
-Timed indexes are at least ``TIMED``, and smaller ones are revisions. A query never waits for the
-node to reach a timed index.
+changes. ``spill_over`` builds a time-based index for it instead, from a time and a checksum. Such
+indexes are at least ``TIMED``, and smaller ones are revisions. A query never waits for the node to
+reach such an index.
 
 Waking a query only queues it, and it checks its topic in a later time slice (see ``scheduler``).
 
@@ -45,8 +45,8 @@ from waypost._server.runtime.scheduler import Wakeup, scheduler
 from waypost._server.tenants import SharedLimit
 from waypost.model import Revision
 
-# The lowest timed index. Smaller indexes are catalog revisions. The value is well below 2**53, so
-# that JavaScript clients can represent timed indexes exactly.
+# The lowest time-based index. Smaller indexes are catalog revisions. The value is well below 2**53,
+# so that JavaScript clients can represent time-based indexes exactly.
 TIMED: Final = 1 << 50
 
 # The maximum wait for a query whose index is higher than any revision in the cluster. Clients send

@@ -1,8 +1,8 @@
 """Decode the JSON bodies of Consul requests as leniently as Consul does.
 
 The field names of a form are lowercase and have no underscores. A client may write the names in any
-case or in snake_case, and may send null for an absent field. A body is therefore *normalized*
-before msgspec converts it to its form:
+case or in snake_case, and may send null for an absent field. A body is therefore normalized before
+msgspec converts it to its form:
 
     {"ServiceID": "web", "check_id": "ping", "Notes": null}     as sent
     {"serviceid": "web", "checkid": "ping"}                     normalized

@@ -1,7 +1,7 @@
 """Render health checks in Consul's JSON format.
 
 Consul clients judge an instance only by its checks and those of its node (its machine). Besides the
-stored checks that clients have registered, responses therefore have *synthetic* checks:
+stored checks that clients have registered, responses therefore have synthetic ones:
 
 - ``serfHealth``, which clients expect on every node. The synthetic one always passes. Only an agent
   or an external monitor can make a node fail, by registering that check.
@@ -9,9 +9,8 @@ stored checks that clients have registered, responses therefore have *synthetic*
   connection to its provider.
 - ``_service_maintenance:ID`` replaces ``waypost:ID`` while the instance is draining.
 
-Waypost still sends calls to a suspect instance that no healthy one can replace, which is called a
-*fallback*. Consul clients would drop it if a check failed, so a fallback and its silent checks are
-shown as passing.
+If no healthy instance can replace a suspect one, Waypost falls back on it. Consul clients would
+drop it if a check failed, so it is shown as passing, and so are its checks with ``is_silent``.
 """
 
 from typing import Any, Final
@@ -122,7 +121,7 @@ class ChecksView:
         return [*others, synthetic]
 
     def _has_unreported_silence(self, record: Record, *, node_may_look_healthy: bool) -> bool:
-        """Return True if an instance has fallen silent, and no stored check will show that."""
+        """Return True if an instance is or was suspect, and no stored check will show that."""
         # After a long silence, an instance stops being suspect and becomes critical.
         may_be_suspect = record.suspect or record.health == "critical"
         if not may_be_suspect:

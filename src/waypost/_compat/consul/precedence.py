@@ -2,8 +2,7 @@
 
 In Consul, a service id is unique on its node. In Waypost, clients with different tokens share a
 node and can choose the same id. The instances that a client may change then take precedence for
-that client, and their *rank* breaks a tie. A service's rank on a node is its position in the order
-in which the services arrived there.
+that client, and the order in which their services arrived on the node breaks a tie.
 """
 
 from functools import partial
@@ -19,7 +18,7 @@ FIRST_RANK: Final = -1
 
 
 def rank_of(catalog: CatalogReader, record: Record) -> int:
-    """Return an instance's rank on its node.
+    """Return the place of an instance's service in the order of arrival on its node.
 
     An unregistered node takes its address from the instance with the lowest rank. An instance
     without a node comes first, because its node is named after its address.

@@ -1,8 +1,8 @@
 """Render instances in Consul's JSON format, in which each instance is called a service.
 
 Frameworks such as Spring and Kratos look for an instance's version, zone and URLs in its metadata,
-tags and tagged addresses. Responses therefore have *additions* that Waypost derives from the
-instance's fields, such as the tag ``version=2`` (see ``_compat.facts``).
+tags and tagged addresses. Responses therefore add values that Waypost derives from the instance's
+fields, such as the tag ``version=2`` (see ``_compat.facts``).
 
 Nomad and Terraform compare what they have registered with what the agent and catalog endpoints
 list, and would try to remove every addition. An instance that was registered through the Consul API

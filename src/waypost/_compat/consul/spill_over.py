@@ -37,7 +37,7 @@ _DataVersion = tuple[int, Revision]
 
 
 class _CachedIndex(msgspec.Struct, frozen=True, gc=False):
-    """The timed index that this node last computed for a service."""
+    """The time-based index that this node last computed for a service."""
 
     index: Revision
     # The version of the data that the index stands for, or None if there were no instances.
@@ -75,7 +75,7 @@ class SpillTopic(msgspec.Struct, eq=False):
     grants_revision: Revision
 
     def _is_timed(self) -> bool:
-        """Return True if the service needs a timed index, or the client or this node has one."""
+        """Return True if the service needs a time-based index, or the client or this node has one."""
         uses_other_sites = not self.reads.locate(self.name).is_plain
         return uses_other_sites or self.since >= TIMED or self.name in self.timed_indexes
 

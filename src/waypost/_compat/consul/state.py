@@ -215,7 +215,7 @@ class ConsulState:
     def topic_across_sites(
         self, name: ServiceName, since: Revision, grants_revision: Revision
     ) -> Topic:
-        """Return the topic of a name that may *spill over*, or use instances at other sites.
+        """Return the topic of a name that may spill over to the instances at other sites.
 
         ``since`` is the index that the client has sent.
         """

@@ -5,8 +5,8 @@ is committed to the log as a single command, and the catalog decides whether eac
 succeeds. The only lookup done here is for a service without an address. It inherits its node's
 address, taken from an earlier operation in the transaction or from the catalog.
 
-Each step of the request, as the client sent it, is converted to an *operation* of the registry. A
-*miss* is the catalog's reason why an operation failed. The entry point is ``transact``.
+Each step of the request, as the client sent it, is converted to one of the registry's operations.
+For each that fails, the catalog gives the reason in a ``Miss``. The entry point is ``transact``.
 
 The lowercase error messages are Consul's own and must not be reworded.
 

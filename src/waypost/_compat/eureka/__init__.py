@@ -4,12 +4,9 @@
 parses it as an ``InstanceInfo``, and ``instances`` and ``statuses`` translate that for Waypost. For
 a read, ``catalog_view`` assembles the response from one cached ``application_view`` per service.
 
-Terms:
-
-- Eureka's applications are Waypost's services, and its *regions* are Waypost's sites.
-- An instance reports its own status. A *status override* replaces that status, and is usually set
-  by an operator.
-- A *delta* is the response that lists the changes of the last three minutes.
+Eureka's applications are Waypost's services, and its regions are Waypost's sites. As in Eureka, an
+instance reports its own status, which an operator can override, and a client can fetch a delta with
+the changes of the last three minutes.
 """
 
 from waypost._base.extensions import Extension

@@ -11,10 +11,10 @@ Eureka consumers call every instance that is ``UP``, so the status must express 
 The encoded instances are kept in the shared cache, ``registry.reads.encodings``. Changing one
 instance out of 10,000 only requires encoding that instance.
 
-A *VIP address* (virtual IP) is a name by which clients look up instances. It is usually the
-application's name, and an instance can have several, separated by commas. Like a service name, an
-address is stored with its namespace. The grants then apply to it, and a client in another namespace
-cannot mistake it for its own.
+Clients also look up instances by Eureka's VIP address (virtual IP). It is usually the application's
+name, and an instance can have several, separated by commas. Like a service name, an address is
+stored with its namespace. The grants then apply to it, and a client in another namespace cannot
+mistake it for its own.
 """
 
 import math

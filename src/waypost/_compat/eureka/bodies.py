@@ -1,8 +1,8 @@
 """Define ``InstanceInfo``, Eureka's description of an instance, and convert it to and from fields.
 
-*Fields* are nested dictionaries that serve both JSON and XML. They match Eureka's JSON, where
-``@name`` is an XML attribute and ``$`` is an element's text. For example,
-``{"port": {"$": 80, "@enabled": "true"}}`` is ``<port enabled="true">80</port>``.
+The fields are nested dictionaries that serve both JSON and XML. They match Eureka's JSON, where
+``@name`` is an XML attribute and ``$`` is an element's text. For example, ``{"port": {"$": 80,
+"@enabled": "true"}}`` is ``<port enabled="true">80</port>``.
 
 Parsing is lenient where clients differ: numbers and strings are interchangeable, a port may omit
 its attribute, and unknown fields are ignored. An invalid value is rejected with an error that names

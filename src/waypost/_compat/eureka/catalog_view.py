@@ -4,7 +4,7 @@ Every 30 seconds, each client fetches either the full registry or a delta. Respo
 assembled from one cached ``ApplicationView`` per service, and long computations yield to the event
 loop.
 
-Both responses contain a *hash code*, which counts the instances in each status across all
+Both responses contain Eureka's hash code, which counts the instances in each status across all
 applications. After applying a delta, a client computes its own hash code and fetches the full
 registry if the two differ. If the history is too short for a delta, the delta lists every instance
 as added, and the hash code makes the client detect any deletions.

@@ -6,14 +6,10 @@ write through ``registrations``, and translate with ``names`` and ``instances``.
 service's cached ``host_list`` from ``catalog_view``. After a change, ``subscriptions`` pushes that
 list to the subscribers.
 
-Terms:
-
-- A *host* is Nacos's term for an instance, and a *host list* has all hosts of one service.
-- A *push* is a message that the server sends to a subscriber after a change.
-- A Nacos name maps to a Waypost service with a *hashed name*, such as ``orders-3f9a2c71``. Most
-  also map to a *plain name*, such as ``orders`` (see ``names``).
-- Several Nacos names can have the same plain name, for example ``orders`` and ``Orders``. The first
-  to register there is its *claimant*, and the others use their hashed names.
+Nacos calls an instance a host. A Nacos name maps to a Waypost service with a *hashed name*, such as
+``orders-3f9a2c71``. Most also map to a *plain name*, such as ``orders`` (see ``names``). Several
+Nacos names can have the same plain name, for example ``orders`` and ``Orders``. The first to
+register there claims it, and the others use their hashed names.
 """
 
 from waypost._base.extensions import Extension

@@ -3,9 +3,9 @@
 Ephemeral instances belong to a registry session, and are removed when it ends. A connection opens
 one session for each principal that registers one.
 
-A registration takes one of two paths. The *fast path* submits ("offers") a simple registration
+A registration takes one of two paths. The fast path submits ("offers") a simple registration
 directly to the log, without an asyncio task, which would double its cost. Every other write takes
-the *slow path*, because it has to read the catalog first. Writes are applied in the order of their
+the slow path, because it has to read the catalog first. Writes are applied in the order of their
 arrival. The log preserves the order of offers. A slow write waits in the connection's
 ``WriteQueue`` until all earlier writes have been applied, and later writes wait behind it.
 

@@ -3,9 +3,8 @@
 Clients delete their local copy of a configuration when they receive a 404. That status is therefore
 only sent after a quorum has confirmed that the configuration does not exist.
 
-A *listener* is a long poll with which a client waits for changes. It lists configurations, each
-with the MD5 hash of the client's copy. The response names those whose content differs, or is empty
-after a timeout.
+A client listens for changes with a long poll, which lists configurations, each with the MD5 hash of
+the client's copy. The response names those whose content differs, or is empty after a timeout.
 """
 
 import asyncio

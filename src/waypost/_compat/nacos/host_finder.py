@@ -25,7 +25,7 @@ _PACKED_NAME_KEY: Final = pack(NACOS_NAME_KEY)
 def claimant_of(rows: Iterable[Row]) -> NacosName | None:
     """Return the Nacos name that claims a service, or None if none does.
 
-    The claimant is the name of the oldest instance that was registered through the Nacos API.
+    That is the name of the oldest instance that was registered through the Nacos API.
     """
     for row in rows:
         if _PACKED_NAME_KEY not in row:

@@ -9,11 +9,11 @@ three forms as a Waypost service name, which is lowercase::
     public     DEFAULT_GROUP  api:pay  api:pay     (none)      api-pay-HASH
     public     BILLING        orders   (none)      (none)      orders-HASH
 
-- The *literal* form exists in the default group. Lookups search it and the hashed form.
+- The literal form exists in the default group. Lookups search it and the hashed form.
 - If the literal form is DNS-compatible, it is also the plain form, where Nacos clients register.
 - The hashed form always exists. Nacos clients register there if the name has no plain form, or if
   another Nacos name already uses it. In the latter case, the instance records the plain form in its
-  metadata as an *alias*.
+  metadata as an alias.
 
 Each instance stores its Nacos name in its metadata, so no mapping table is needed.
 """

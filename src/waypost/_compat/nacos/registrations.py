@@ -112,7 +112,7 @@ class Registrations:
     async def register_address(self, name: NacosName, host: Host, sender: str) -> None:
         """Register a host that has no connection, and remove duplicates of its address.
 
-        Nacos groups the hosts of a service into named *clusters*, and a host's id includes its
+        Nacos groups the hosts of a service into named clusters, and a host's id includes its
         cluster. A host that changes its cluster would therefore leave its old record behind.
         """
         # The client may have sent its previous write to another node.
@@ -156,7 +156,7 @@ class Registrations:
         previous = self._instances_in_session(session)
         if not hosts:
             # Clients deregister a batch by sending an empty one. The hosts may still belong to
-            # this client's earlier connection, whose session has gone silent.
+            # this client's earlier connection, whose session is suspect.
             service = self._finder.service_of(name) or name.plain
             previous += await self._suspect_instances_at(service, sender)
 
@@ -225,7 +225,7 @@ class Registrations:
         return [record.instance for record in catalog.held(session)]
 
     async def _suspect_instances_at(self, service: ServiceName, address: str) -> list[Instance]:
-        """Return a service's instances at an address whose sessions have gone silent."""
+        """Return a service's instances at an address whose sessions are suspect."""
         return [
             record.instance
             async for record in cooperatively(self._node.catalog.records(service))

@@ -5,14 +5,9 @@ each type of registry, which keeps a current view of it as ``entries``. After a 
 view, ``reconciler`` compares the two without I/O and plans the steps, and the target's backend
 carries them out.
 
-Terms:
-
-- A *copy* is an instance that a sync has written. An *original* is one that a provider has
-  registered itself, and a copy's original is the instance in the source registry.
-- A copy's *path* lists the registries that it came through, starting with its *origin registry*, in
-  which it was first registered.
-- An instance has *migrated* if its provider now registers it in the target instead of in the
-  source.
+A sync writes a *copy* of each instance that it finds in the source registry, the original. A copy's
+*path* lists the registries that it came through, starting with its origin, in which it was first
+registered.
 
 A sync stores no state of its own. The metadata of each copy has its path, so a restarted sync can
 identify the instances that it wrote earlier.

@@ -88,10 +88,10 @@ class Disappearances:
 class MigrationEstimate:
     """Estimates how many instances of one service have migrated from the source to the target.
 
-    An instance *migrates* if it stops registering in the source and registers in the target
-    instead. The estimate uses only counts. It records how many instances each registry has (the
-    *baselines*), and pairs later losses in the source with gains in the target. For example, if the
-    source loses three instances and the target gains two, then two have migrated.
+    Such an instance stops registering in the source, and registers in the target instead. The
+    estimate uses only counts. It records how many instances each registry has as a baseline, and
+    pairs later losses in the source with gains in the target. For example, if the source loses
+    three instances and the target gains two, then two have migrated.
     """
 
     __slots__ = ("_in_source", "_in_target", "_source_baseline", "_target_baseline")

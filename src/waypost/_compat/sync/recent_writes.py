@@ -5,9 +5,9 @@ A write of a copy has one of three outcomes:
 - The target accepts the write and shows it a little later. Until then, the reconciler assumes that
   the write has taken effect.
 - The target rejects the write. The write is retried after ``RETRY_S``.
-- The target accepts the write but does not show it in time. Such a *lost write* is repeated. Once
-  it has been lost ``LOST_WRITES_MIN`` times in a row, it is reported to the user. If it is an
-  update, it is from then on repeated only every ``LOST_RETRY_S``.
+- The target accepts the write but does not show it in time. The write is then lost, and is
+  repeated. Once it has been lost ``LOST_WRITES_MIN`` times in a row, it is reported to the user. If
+  it is an update, it is from then on repeated only every ``LOST_RETRY_S``.
 
 Each write is described by a ``SyncStep``. The step's ``action`` is ``add``, ``update`` or
 ``remove``, and its ``entry`` is the copy that the target should show or no longer show.

@@ -7,19 +7,14 @@ changes, ``streams`` wakes the open streams, which find the new resources in ``r
 ``resources``, ``endpoints`` and ``policy`` build them from the catalog. Clients report their calls
 on other streams, which ``report_streams`` reads.
 
-Terms:
+The words are those of xDS. A client subscribes to listeners (LDS), routes (RDS), clusters (CDS) and
+endpoints (EDS), by name or with a wildcard. A cluster's assignment lists its endpoints in weighted
+localities. A response is outstanding until the client accepts it (ACK) or rejects it (NACK).
 
-- A *resource kind* is LDS (listeners), RDS (routes), CDS (clusters) or EDS (endpoints). A client
-  subscribes to resources by name, or to all of a kind with a *wildcard*.
-- A *locality* is a weighted group of endpoints, named by a region, a zone and a sub-zone. A
-  service's *assignments* are its localities as encoded for xDS.
-- A name is *dirty* if its resource may have changed since it was last sent. Each step of a stream
-  looks up a limited number of dirty names, so that it does not block the event loop for long.
-- A response is *outstanding* until the client accepts it (ACK) or rejects it (NACK).
-- A *receipt* confirms that a client has accepted the current state of some resources. The drain of
-  an instance waits for a receipt from each stream that subscribes to its service's endpoints.
-- The *reading cost* of a report estimates the CPU time to read it, in units of the time for one
-  entry of an access log.
+A change marks the names of its resources as dirty. Each step of a stream looks up a limited number
+of them, so that it does not block the event loop for long. The drain of an instance waits for a
+``Receipt`` from each stream that subscribes to its service's endpoints, which confirms that the
+client has accepted their current state.
 """
 
 from waypost._base.extensions import Command, Extension

@@ -7,13 +7,12 @@ a success, and the markers ``FAILED`` and ``OVERDUE`` can replace the bucket.
 Four cases need more than one entry:
 
 - An attempt that still has no response at a periodic entry is counted as overdue, once.
-- An *open stream* is a response that has begun successfully and is still open. Its first periodic
-  entry counts it as a success. If it then fails, ``tally.revise`` replaces that success with a
-  failure. A stream that has lasted for ``STREAM_S`` counts as old, and is a success however it
-  ends.
-- An *abandoned* attempt is one that Envoy stopped waiting for, because the call timed out or the
-  caller left. Only the call's entry reports a timeout, so ``AbandonedAttempts`` collects both kinds
-  of entry for the period of a report, and then matches them by their instance.
+- A streamed response may have begun successfully, and still be open. Its first periodic entry
+  counts it as a success. If it then fails, ``tally.revise`` replaces that success with a failure. A
+  stream that has lasted for ``STREAM_S`` counts as old, and is a success however it ends.
+- Envoy abandons an attempt if the call times out or the caller leaves. Only the call's entry
+  reports a timeout, so ``AbandonedAttempts`` collects both kinds of entry for the period of a
+  report, and then matches them by their instance.
 - A WebSocket's attempt counts as a success, because Envoy logs the same flag for a normal close and
   for a dropped connection. It becomes a failure if the call's entry shows that the instance has
   sent nothing, not even a close frame.
@@ -21,7 +20,7 @@ Four cases need more than one entry:
 ``common`` and ``response`` are an entry's ``AccessLogCommon`` and ``HTTPResponseProperties``
 messages. Two strings describe the outcome of a request, and both are "" for a success:
 
-- The *cause* is the reason that Envoy's response flags give for an abnormal end, such as a timeout.
+- ``cause`` is the reason that Envoy's response flags give for an abnormal end, such as a timeout.
 - An attempt's status comes from the error in the response's HTTP or gRPC status.
 
 See Envoy's ``als.proto`` and ``accesslog.proto``.

@@ -66,13 +66,13 @@ class Locality(msgspec.Struct, frozen=True, gc=False):
 def localities_of(records: Iterable[Record], rule: RoutingRule | None) -> Steps[list[Locality]]:
     """Group the serving instances of a service into localities, in a deterministic order.
 
-    An instance is *serving* if it should get calls. The others are omitted, because Envoy would
-    count them as peers of an ejected instance, and would call them in its panic mode.
+    The instances that should get no calls are omitted, because Envoy would count them as peers of
+    an ejected instance, and would call them in its panic mode.
 
     The generator yields wherever the caller may pause, and returns the localities.
     """
     by_address = yield from _by_address(records, rule)
-    # The *offers* say which instances serve, and with which weight under the routing rule.
+    # The offers say which instances serve, and with which weight under the routing rule.
     # ``_by_address`` may have dropped serving instances, such as those with a host name. Compute
     # the offers again, so that the remaining instances divide all calls among themselves.
     candidates = list(map(candidate_of, by_address.values()))

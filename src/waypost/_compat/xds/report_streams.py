@@ -4,8 +4,9 @@ Envoy sends access logs, and gRPC sends load reports. A ``ReportStream`` counts 
 messages, and regularly passes the counts to the node's traffic store.
 
 The tenants share a ``ReportBudget`` of CPU time, which starts anew every second. Each piece of work
-is charged to the client's account with its cost. If the real time in microseconds is passed too,
-the budget charges that instead, and uses the estimate only to cap it.
+is charged to the client's account with its estimated cost, in units of the CPU time to read one
+entry of an access log. If the real time in microseconds is passed too, the budget charges that
+instead, and uses the estimate only to cap it.
 
 If the client's tenant has used its share of CPU time, the stream is not read until the next second.
 The two kinds of client react differently:
@@ -16,9 +17,9 @@ The two kinds of client react differently:
   requests a longer interval between reports when a tenant has more streams.
 
 The time for receiving a message cannot be measured directly, because it is spent in gRPC's threads
-and in the TLS relay. The budget therefore also tracks the *uncharged* time, which is the CPU time
-that the whole process has used, minus all charges. A busy stream passes the result of
-``measure_uncharged_us`` to ``take`` as the measurement for receiving its message.
+and in the TLS relay. The budget therefore also tracks how much of the whole process's CPU time it
+has not charged to any account. A busy stream passes the result of ``measure_uncharged_us`` to
+``take`` as the measurement for receiving its message.
 """
 
 import asyncio

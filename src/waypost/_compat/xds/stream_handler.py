@@ -3,9 +3,9 @@
 The protocol itself is in ``SotwStream`` (state of the world) or ``DeltaStream`` (incremental),
 which do no I/O. This module connects one of them to a gRPC call.
 
-When the call ends, the handler decides whether the client has *left* on purpose, or counts as *cut
-off*, for example by a network failure. A client that is cut off may still call the endpoints that
-it has, so a draining instance must not assume that this client has stopped using it.
+When the call ends, the handler decides whether the client has left on purpose, or was cut off, for
+example by a network failure. A client that is cut off may still call the endpoints that it has, so
+a draining instance must not assume that this client has stopped using it.
 
 A client that reconnects may have received newer resources from another node. The node waits before
 it responds, so that it does not replace those resources with older ones.

@@ -1,12 +1,12 @@
 """Track which resources of one type an xDS client wants, has received, and still has to get.
 
-A name is *canonical* if it is spelled as Waypost spells Envoy's clusters, such as ``orders`` or
-``orders:h2``, but not ``orders:8080``. A wildcard includes only canonical names.
+A wildcard includes only the canonical spelling of a cluster's name, such as ``orders`` or
+``orders:h2``, but not ``orders:8080``.
 
 ``ClusterOrder`` has the state for the order in which ``stream`` sends changes to Envoy.
 
-The *further clusters* of a service are those that Envoy needs besides the cluster with the plain
-name, such as ``orders:h2`` besides ``orders``.
+Besides the cluster with a service's plain name, such as ``orders``, Envoy may need further
+clusters, such as ``orders:h2``.
 
 Several names can refer to the same service, such as ``orders`` and ``orders:h2``. When the service
 changes, all of them must be looked up again.

@@ -10,7 +10,7 @@ The EndpointSlices of a Service are read together, because no single slice descr
 slice omits the ports that its pods lack, and a dual-stack pod is in one slice per IP version. The
 EndpointSlice controller does not preserve the order of a Service's ports, so the order is ignored.
 
-A Waypost instance has one *main port*, which consumers call, and may have further named ports.
+A Waypost instance has one main port, which consumers call, and may have further named ports.
 Kubernetes has no main port, so the sync chooses one by the ports' names and protocols. Kubernetes
 also requires every port name to be a DNS label.
 
