@@ -52,7 +52,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     datacenter: str = "dc1"  # The name of this server's site.
     sites: Mapping[str, str] = {}  # The connection string of each remote site, by name.
     dns: DnsSettings = msgspec.field(default_factory=DnsSettings)
-    # How long a silent instance is kept if its service cannot do without it.
+    # How long a suspect instance is kept if its service cannot do without it.
     silent_hold_ms: int = HOLD_MS
     keys_bytes_max: int = KEYS_BYTES_MAX  # The maximum total size of the key-value store.
     limits: Limits = msgspec.field(default_factory=Limits)

@@ -1,11 +1,11 @@
 """Divide a limited resource among tenants, and a tenant's part among its subjects.
 
 Each use of a resource counts toward the *account* of a client, and each account belongs to a
-*tenant*. A *party* is an account or a tenant. There are three kinds of tenant:
+tenant. There are three kinds of tenant:
 
-- A static identity (a named token) is a tenant with a single account.
-- A trust rule lets many workloads log in, which are its *subjects*. The rule is one tenant, and
-  each subject has an account.
+- A static identity, which an admin has created with a token, is a tenant with a single account.
+- A trust rule lets many workloads log in, one for each subject of a JWT. The rule is one tenant,
+  and each subject has an account.
 - The clients without a token form one tenant, with an account for each address. Where no token is
   needed, each address is a tenant of its own instead.
 
@@ -21,8 +21,8 @@ No token, where none is needed         ``ADDRESS@``  ``ADDRESS@``
 ====================================== ============= ============
 
 Shares follow the dynamic threshold of Choudhury and Hahne ("Dynamic Queue Length Thresholds for
-Shared-Memory Packet Switches", 1998): a party may hold no more than it leaves free. One tenant can
-thus take half of a resource, the next a quarter, and so on, and no number of tenants has to be
+Shared-Memory Packet Switches", 1998): a tenant may hold no more than it leaves free. One can thus
+take half of a resource, the next a quarter, and so on, and no number of tenants has to be
 configured. The same rule divides the part of a tenant among its subjects.
 
 ``design/threats.md`` says which resources are divided. Diagnostic lists and caches that can be
@@ -70,9 +70,9 @@ def describe(account_or_tenant: str, article: str = "the") -> str:
 
 
 def fair_room(free: int, held: int) -> int:
-    """Return how many of the ``free`` units a party may take if it already has ``held`` units."""
-    # A party may take another unit while it holds fewer than are free. Each unit that it takes
-    # narrows that difference by two.
+    """Return how many of the ``free`` units a tenant or an account with ``held`` units may take."""
+    # It may take another unit while it holds fewer than are free. Each unit that it takes narrows
+    # that difference by two.
     return max(0, (free - held + 1) // 2)
 
 
@@ -86,7 +86,7 @@ def in_turns[T](
     """
 
     def interleaved(queue: Iterable[T], group_of: Callable[[T], str]) -> list[T]:
-        """Sort the items by how much their party has been served once the item is done."""
+        """Sort the items by how much their group has been served once the item is done."""
         served = Counter[str]()
 
         def finish_of(item: T) -> int:

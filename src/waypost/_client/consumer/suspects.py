@@ -197,7 +197,7 @@ class _LostInstances:
             # Keep the record's own silence only if it already says that the process may be gone.
             silence = record.silence
             if silence is None or not may_be_gone(record):
-                # Describe the instance as if its provider's session had gone silent, so that it is
+                # Describe the instance as if its provider's session were suspect, so that it is
                 # tested and dropped like any other suspect.
                 silence = Silence("session", heard_ms, lease_ms=0)
             self.records[target_of(record)] = replace(record, suspect=True, silence=silence)

@@ -75,7 +75,7 @@ class SpillTopic(msgspec.Struct, eq=False):
     grants_revision: Revision
 
     def _is_timed(self) -> bool:
-        """Return True if the service needs a time-based index, or the client or this node has one."""
+        """Return True if the service needs a time-based index, or the client or node has one."""
         uses_other_sites = not self.reads.locate(self.name).is_plain
         return uses_other_sites or self.since >= TIMED or self.name in self.timed_indexes
 

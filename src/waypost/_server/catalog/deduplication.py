@@ -46,7 +46,7 @@ from waypost._server.tenants import tenant_of
 from waypost.errors import TooOld, shortened
 from waypost.model import Revision
 
-# A tenant or identity *dominates* a table if it has the most entries, and more than 1/8 of all.
+# A tenant or identity dominates a table if it has the most entries, and more than 1/8 of all.
 _DOMINANT_SHARE: Final = 8
 
 # When a table is full, the oldest 1/64 of its entries are evicted together. Finding the first item

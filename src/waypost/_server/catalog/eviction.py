@@ -1,20 +1,22 @@
-"""The table that decides when a silent instance is evicted.
+"""The table that decides when a suspect instance is evicted.
 
-An instance falls silent when its connection breaks, its lease or TTL check expires, its agent's
+An instance turns suspect when its connection breaks, its lease or TTL check expires, its agent's
 session expires, a probe cannot reach it or times out (see ``review_timeouts``), or a backup
-restores it. A silent instance gets calls only if no heard one can replace it (see
+restores it. A suspect instance gets calls only if no healthy one can replace it (see
 ``_base.protocol.routing.offers``).
 
-A silent provider may only have lost its route to the registry. The table therefore keeps an
-instance while its service cannot do without it. The state of other services does not matter.
+Its provider may only have lost its route to the registry. The table therefore keeps an instance
+while its service cannot do without it. The state of other services does not matter.
 
-To *evict* an instance is to give up on it. It is removed if its lease or connection is silent.
-Otherwise, it turns critical until its checks are heard again.
+An evicted instance is removed if its session is suspect. Otherwise, it turns critical until its
+checks have results again.
 
 Two cases bypass the table. A provider whose port refuses a connection is dead, and is evicted at
 once. Locks are released without waiting for an eviction.
 
-docs/reference/outages.md has the same rows, and a test compares them.
+docs/reference/outages.md has the same rows, and a test compares them. A row's text also becomes the
+reason of an eviction. There, and in the names below, "silent" stands for suspect and "heard" for
+not suspect.
 """
 
 from collections import Counter
@@ -27,8 +29,8 @@ from waypost._base.protocol.routing.preference import tier_of
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import Record, Silence, is_resolvable
 
-# The default *hold time*, which is the longest time for which a silent instance is kept. An hour is
-# enough to be paged and to repair a firewall or an issuer.
+# The default for the longest time for which a suspect instance is kept. An hour is enough to be
+# paged and to repair a firewall or an issuer.
 HOLD_MS: Final = 3_600_000
 
 
@@ -38,7 +40,7 @@ _Rank = tuple[int, float]
 
 
 class Census:
-    """The heard and the silent instances of one service, without those that cannot take calls.
+    """The instances of one service that can take calls, counted by whether they are suspect.
 
     The routing rule may split the calls among versions, which gives each version a share of them.
     Without a split, all accepted versions count as one version, which has a larger share than a
@@ -98,7 +100,7 @@ class Census:
 
 
 class Case(msgspec.Struct, frozen=True):
-    """A silent instance, and everything else that the table reads."""
+    """A suspect instance, and everything else that the table reads."""
 
     record: Record
     silence: Silence
@@ -118,8 +120,8 @@ class TableRow(msgspec.Struct, frozen=True):
     matches: Callable[[Case], bool]
 
 
-# In the rows, an *address* is a host and a port. For a check or an agent, the *lease* is the TTL,
-# or else the interval plus the timeout.
+# In the rows, an address is a host and a port. For a check or an agent, the lease is the TTL, or
+# else the interval plus the timeout.
 _EVICT = True
 _KEEP = False
 TABLE: Final = (
@@ -145,8 +147,8 @@ TABLE: Final = (
     TableRow(
         "It is starting, draining or critical", _EVICT, lambda case: not is_resolvable(case.record)
     ),
-    # Providers renew at different times, so those that lose the registry together fall silent up to
-    # one lease apart.
+    # Providers renew at different times, so those that lose the registry together turn suspect up
+    # to one lease apart.
     TableRow(
         "It was heard less than two leases ago",
         _KEEP,
@@ -175,5 +177,5 @@ TABLE: Final = (
 
 
 def decide(case: Case) -> TableRow:
-    """Return the first row that matches. The leader repeats this while the instance is silent."""
+    """Return the first row that matches. The leader repeats this while the instance is suspect."""
     return next(row for row in TABLE if row.matches(case))

@@ -1,19 +1,19 @@
 """Track the owner of each resource, to enforce quotas and to clean up after a revocation.
 
-A *resource*, such as an instance, a key or a session, belongs to the identity that last wrote it,
+Each resource, such as an instance, a key or a session, belongs to the identity that last wrote it,
 and counts toward the quota of that identity's tenant. Admins have no quota and never take over
 ownership, so they own only the resources that they create. A command that does not increase the
 tenant's usage is never refused, so a tenant at its limit can still renew, update and delete.
 
-A ``Share`` is the owner and the usage of one resource. A command's *charges* are the shares that
-its resources will have if it succeeds. The usage of some writes is known only after they have run.
-These *measured writes* are those of a node or its check, and a transaction's "set" of a node,
-service or check. The parameter ``name`` is the identity that is charged.
+A ``Share`` is the owner and the usage of one resource. A command is charged the shares that its
+resources will have if it succeeds. The size of some writes is known only after they have run: those
+of a node or its check, and a transaction's "set" of a node, service or check. The parameter
+``name`` is the identity that is charged.
 
 ``run_as_owner`` runs a tenant's command if it passes three tests:
 
 1. Its charges must fit into the quota.
-2. If it has measured writes, the quota must not be exceeded already.
+2. If it has writes of unknown size, the quota must not be exceeded already.
 3. The tenant must stay within its fair part of the registry's total checks, lock sessions and
    nodes. Otherwise, a few full quotas would reach those limits.
 
@@ -238,7 +238,7 @@ def _fair_part_is_used(tenant: str, what: str, used: int, limit: int) -> Refused
 
 
 def _unsized_writes_of(command: Command) -> list[_UnsizedWrite]:
-    """Return a command's measured writes, each in the form of a transaction's operation."""
+    """Return a command's writes of unknown size, each as a transaction's operation."""
     match command:
         case PutNode(entry):
             return [OnNode("set", entry)]

@@ -3,7 +3,7 @@
 A snapshot is a stream of frames, each ``length (u32 big-endian), checksum (u32 big-endian),
 payload``. The checksum is the CRC-32 of the payload, seeded with the checksum of the previous
 frame, so missing, repeated and reordered frames are detected as well as damaged ones. The stream
-is handed over in *chunks* of bytes, whose boundaries have no meaning.
+is handed over in chunks of bytes, whose boundaries have no meaning.
 
 The package ``snapshots`` defines, produces and reads the payloads.
 """

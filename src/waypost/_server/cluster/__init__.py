@@ -16,8 +16,8 @@ When the leader's process dies:
 
 Before a planned shutdown, ``leadership`` hands over first. ``membership`` changes the members.
 
-A *diskless* node has no data directory, and keeps its data in etcd. A node's *hello* is its
-handshake message, with its id (``nid``), name and address. ``Peers.present`` has the hellos of the
-connected peers, and ``src`` is the id of the peer that sent a message. An *address claim* is a
-cluster's notice that it expects one of its members at an address (see ``second_registry``).
+On the etcd engine, a node may be diskless, without a data directory. In the handshake, a node sends
+a hello with its id (``nid``), name and address. ``Peers.present`` has the hellos of the connected
+peers, and ``src`` is the id of the peer that sent a message. A cluster also notifies the address of
+a missing member that it expects the member there (see ``second_registry``).
 """

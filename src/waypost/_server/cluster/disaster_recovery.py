@@ -5,7 +5,7 @@ among the surviving data directories, comparing the epoch, the ballot of the las
 length. That log contains every entry that any survivor knows to be committed. It is cut before
 the first entry that cannot be applied.
 
-A *forced epoch* is then written to the directories of the survivors that have exactly this log, and
+A new epoch is then forced into the directories of the survivors that have exactly this log, and
 they become its members. The epoch has a higher number than all earlier ones and a new lineage, so
 messages and nodes from the old cluster are never accepted by the new one. It starts from a snapshot
 of that log's state at an unused revision, because clients may have seen later entries.

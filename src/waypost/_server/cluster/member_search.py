@@ -98,7 +98,7 @@ class MemberSearch:
         """Keep asking a configured address which member is there, while any member is missing.
 
         An address that the log does not list is also asked once at startup. A node of another
-        cluster is *foreign*, and causes a warning.
+        cluster causes a warning.
         """
         members = self._engine.member_status.epoch.members
         is_due = all(peer.address != address for peer in members.values())

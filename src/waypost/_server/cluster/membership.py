@@ -2,7 +2,7 @@
 
 Other nodes forward each request to the leader. The leader decides what the new members are, and
 commits them as the next epoch (see ``design/epochs.md``). Before an epoch that uses etcd, each
-reachable member runs a *preflight* check, which verifies that it can use etcd.
+reachable member verifies in a preflight check that it can use etcd.
 
 If a node was started with ``--join`` or restarted with an empty disk, it first catches up with the
 log. The node then requests membership until it is accepted. If an unreachable member has the same

@@ -40,10 +40,10 @@ BEHIND_NS: Final = 5_000_000_000
 class RoundTrips:
     """Measures the round trip to each peer, by node id, without synchronized clocks.
 
-    Each report carries the sender's monotonic time and an *echo*. The echo is the time in the
-    recipient's latest report, plus how long ago that report arrived. For example, node A sends a
-    report at its time 100. Node B sends its next report 50 after that one arrived, with the echo
-    150. If B's report arrives at A's time 154, the two reports spent 4 in transit.
+    Each report carries the sender's monotonic time and echoes the time in the recipient's latest
+    report, plus how long ago that report arrived. For example, node A sends a report at its time
+    100. Node B sends its next report 50 after that one arrived, with the echo 150. If B's report
+    arrives at A's time 154, the two reports spent 4 in transit.
     """
 
     def __init__(self) -> None:

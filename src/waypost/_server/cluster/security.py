@@ -1,9 +1,9 @@
 """Distribute and rotate the cluster secret, and record in the log which nodes the cluster trusts.
 
-A secret changes in two steps so that no node is locked out. First every node *stages* the new
-secret, which means that it stores it without using it. Then one log entry activates it. A cluster
-that is open, without a secret, gets its first secret in the same way. The log contains only the
-fingerprint of a secret, never the secret itself.
+A secret changes in two steps so that no node is locked out. First every node stages the new secret,
+without using it yet. Then one log entry activates it. A cluster that is open, without a secret,
+gets its first secret in the same way. The log contains only the fingerprint of a secret, never the
+secret itself.
 
 Each node stores its secrets in its ``NodeKeys``:
 
@@ -356,8 +356,8 @@ class TrustedNodes:
     """Keeps the node keys in the log consistent with the cluster's members and learners.
 
     In a cluster with a secret, each node also has a key pair of its own. The log records the node
-    key (see ``catalog.tables.trust``) when the node is *admitted*, and revokes it permanently when
-    the node is *dismissed*.
+    key (see ``catalog.tables.trust``) when the node is admitted, and revokes it permanently when
+    the node is dismissed.
     """
 
     def __init__(self, node: Node, engine: MemberEngine, peers: Peers) -> None:

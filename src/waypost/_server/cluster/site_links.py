@@ -1,9 +1,9 @@
 """Replicate the instances and routing rules of the remote sites, as a read-only client of each.
 
-Such a connection is called a *site link*. Every node has its own links, so no leader is required.
-Each connection starts with a snapshot, because the token's grants may have changed. The link polls
-the remote node's status several times per second. A status response arrives after all earlier
-changes, so it gives an upper bound on the age of the replica.
+Every node has its own link to each site, so no leader is required. Each connection starts with a
+snapshot, because the token's grants may have changed. The link polls the remote node's status
+several times per second. A status response arrives after all earlier changes, so it gives an upper
+bound on the age of the replica.
 
 Events are queued, and ``site_updates`` applies them in chunks. When a link recovers, all local
 nodes receive a snapshot simultaneously, and blocking their event loops to apply it would cause a
@@ -112,8 +112,8 @@ class StepQueue:
 class SiteLink:
     """Replicates one remote site through a connection to any of its reachable nodes.
 
-    A *watch* is the subscription through which the remote node sends a snapshot and then changes.
-    Each new connection passes through these states:
+    The remote node sends a snapshot and then changes, as for any watch. Each new connection passes
+    through these states:
 
     1. Polling: ``_watch_id`` is ``_NO_WATCH``. ``_poll`` starts a watch as soon as the remote
        node's data is recent enough.

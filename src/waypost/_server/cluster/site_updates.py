@@ -4,9 +4,9 @@ A watch delivers a snapshot in several parts, and then changes. The routing rule
 just before the event that they belong to.
 
 If the remote site was recreated or restored from a backup, its snapshot may lack instances that are
-still running, or list them as unconfirmed. A *site hold* then begins. During the hold, those
-instances keep their old state in the replica, so that their providers have time to register again.
-The held updates are applied when the hold ends.
+still running, or list them as unconfirmed. The replica then holds on to the old state of those
+instances for a while, so that their providers have time to register again. The held updates are
+applied when the hold ends.
 
 ``Updates`` has the new row of each instance, by service name and instance id. None instead of a row
 removes the instance.

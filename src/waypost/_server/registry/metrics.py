@@ -160,7 +160,7 @@ GROUPS: Final = {
         Definition(
             "waypost_services_unlisted", "gauge", "Services omitted from the per-service metrics."
         ),
-        Definition("waypost_suspects", "gauge", "Instances that are silent, but not evicted."),
+        Definition("waypost_suspects", "gauge", "Instances that are suspect, but not evicted."),
         Definition(
             "waypost_agents",
             "gauge",
@@ -171,7 +171,7 @@ GROUPS: Final = {
         Definition(
             "waypost_leases_expired_total",
             "counter",
-            "Silent or dead instances that this node has evicted.",
+            "Suspect or dead instances that this node has evicted.",
         ),
         Definition("waypost_keys", "gauge", "Keys in the key-value store."),
         Definition(

@@ -418,7 +418,7 @@ class Node:
         return tracked
 
     def tracked_session(self, session: str) -> TrackedSession | None:
-        """Return a session that is attached to this node, or None if it has moved or is silent."""
+        """Return a session that is attached to this node, or None if it has moved or is suspect."""
         tracked = self.sessions.find(session)
         in_catalog = self.catalog.sessions.find(session)
         if tracked is None or in_catalog is None or in_catalog.attachment != tracked.attachment:

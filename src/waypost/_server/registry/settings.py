@@ -21,7 +21,7 @@ class NodeSettings(msgspec.Struct, frozen=True, kw_only=True):
     public_host: str = ""
     site: str = DEFAULT_SITE  # The lowercase name of the local site.
     keys_bytes_max: int = KEYS_BYTES_MAX
-    # The longest time for which a silent instance is kept. The leader's value applies.
+    # The longest time for which a suspect instance is kept. The leader's value applies.
     silent_hold_ms: int = HOLD_MS
     # The identities, addresses and commands whose writes are refused.
     shut_out: tuple[str, ...] = ()

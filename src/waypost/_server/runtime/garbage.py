@@ -12,7 +12,7 @@ A full collection cannot be split, so it runs only in these cases:
 - The heap has grown by more than the open connections explain, and ``FULL_S`` has passed since the
   last full collection.
 
-The heap is measured in memory *blocks*, as counted by ``sys.getallocatedblocks``.
+The heap is measured in memory blocks, as counted by ``sys.getallocatedblocks``.
 """
 
 import gc

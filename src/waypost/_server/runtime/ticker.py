@@ -13,9 +13,8 @@ log = logging.getLogger("waypost.server")
 TICK_S: Final = 0.25  # The interval of the periodic work, too short for a person to notice.
 
 # The longest gap between two ticks or lease checks that does not count as a stall. The node cannot
-# receive renewals during a stall, so all leases are extended after the stall. A stall is *long* if
-# the gap exceeds this limit even without the normal sleep of `TICK_S`. Only long stalls are counted
-# and logged.
+# receive renewals during a stall, so all leases are extended after the stall. A stall is counted
+# and logged only if the gap exceeds this limit even without the normal sleep of `TICK_S`.
 STALL_S: Final = 0.5
 
 # A longer gap is a sign of overload. It must show before clients find the node late, after 0.5 s.
@@ -45,7 +44,7 @@ class Ticker:
         self._awake_s = 0.0  # The time of the last tick or lease check.
         self._prompt_from_s = 0.0
         self.scheduler = scheduler()
-        self.stalls = 0  # The number of long stalls so far (see `STALL_S`).
+        self.stalls = 0  # The number of counted stalls so far (see `STALL_S`).
 
     @property
     def is_prompt(self) -> bool:

@@ -5,9 +5,9 @@ handshakes. The native API reads a connection's first frame, and passes a peer's
 ``Peers.accept`` (``peers``).
 
 Two members have one connection per direction, so that neither direction blocks the other. A message
-to a peer (``peer_frames``) goes from ``Peers.send`` through the outgoing connection, which is
-called a *link* (``peer_link``). The peer receives it in ``peer_inbound``, and passes it to its
-``PeerListener``. A *plain peer* connects without TLS, so its credentials have no key.
+to a peer (``peer_frames``) goes from ``Peers.send`` through the outgoing one (``peer_link``). The
+peer receives it in ``peer_inbound``, and passes it to its ``PeerListener``. If a peer connects
+without TLS, its credentials have no key.
 
 Connections to the addresses that clients have registered go through the ``dialer``, which obeys
 ``allowed_addresses``.

@@ -195,7 +195,7 @@ class Peers:
         return self._has_accepted_key(nid, inbound.credentials)
 
     def _lacks_current_secret(self, credentials: PeerCredentials) -> bool:
-        """Return True if a peer lacks the current secret and is not an accepted plain peer."""
+        """Return True if a peer lacks the current secret, unless it may connect without TLS."""
         is_excused = self._listener.takes_plain and not credentials.key
         return credentials.fingerprint != self.keys.fingerprint and not is_excused
 

@@ -142,9 +142,9 @@ class HandshakeQueue:
 
     Handshakes start in batches of ``_HANDSHAKES_AT_ONCE``. After each batch, the queue pauses until
     the batch's CPU time is at most ``_CPU_SHARE`` of the elapsed time. Meanwhile, connections wait
-    in *handshake lanes*, which take turns. ``TlsListener`` uses one lane for each source network
-    and type of client. Within a lane the newest connection goes first, because its client is the
-    most likely to still be waiting.
+    in several lanes, which take turns. ``TlsListener`` uses one lane for each source network and
+    type of client. Within a lane the newest connection goes first, because its client is the most
+    likely to still be waiting.
     """
 
     def __init__(self) -> None:

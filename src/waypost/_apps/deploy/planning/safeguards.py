@@ -25,9 +25,9 @@ from waypost._base.protocol.native.applications import (
 from waypost._base.protocol.versions import V2
 from waypost.errors import Invalid, Rejected, did_you_mean
 
-# How long a lost machine's programs may take to fall silent, which is three default leases.
+# How long a lost machine's programs may take to turn suspect, which is three default leases.
 _SILENCE_S: Final = 30.0
-_POLL_S: Final = 1.0  # The pause between two polls while waiting for programs to fall silent.
+_POLL_S: Final = 1.0  # The pause between two polls while waiting for programs to turn suspect.
 
 
 def check_absent_machines(

@@ -209,7 +209,7 @@ class Detach(msgspec.Struct, frozen=True, array_like=True, tag=5, gc=False):
 
 
 class Suspect(msgspec.Struct, frozen=True, array_like=True, tag=6, gc=False):
-    """Report that a session has been silent for ``silent_ms``, which makes its instances suspect.
+    """Make a session and its instances suspect, because its client was silent for ``silent_ms``.
 
     The command has no effect if the session has reattached in the meantime.
     """

@@ -32,7 +32,7 @@ class ReplicaGroup(msgspec.Struct, frozen=True, gc=False):
 
     version: str
     state: ReplicaState
-    """The health of a service's instances, ``silent``, or ``running`` for a worker or a job."""
+    """The instances' health, ``silent`` if they are suspect, or ``running`` for a worker or job."""
     count: int
 
 
@@ -54,7 +54,7 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     wanted: int
     """The number of replicas that should always run, which is 0 for a job."""
     missing: int
-    """The number of wanted replicas that do not run, or are silent."""
+    """The number of wanted replicas that do not run, or are suspect."""
     unrecorded: int
     """The number of active replicas whose version or machine is not in the record."""
     replicas: list[ReplicaGroup]

@@ -2,8 +2,8 @@
 
 An *answer* is the result of a lookup, with all of its DNS records and their weights. A *reply* is
 the message for one query, which has the records that fit, in a weighted random order. A client's
-*scope* is its namespace and its grants, or None if it sees everything. In this package, "record"
-means a DNS record, except that the class ``Record`` is an instance in the catalog.
+``scope`` has its namespace and its grants, or is None if it sees everything. In this package,
+"record" means a DNS record, except that the class ``Record`` is an instance in the catalog.
 
 A query for ``orders.service.waypost`` takes this path:
 

@@ -12,7 +12,7 @@ A registration, ``PUT /api/v1/services/orders/instances/a``, takes this path:
 
 A cached read needs no task: in step 3, ``ApiDispatcher.at_once`` returns its response.
 
-A client whose grants restrict its reads is served by a *filtered* copy of the API, which has that
-client's ``ReadView``. An *idle connection* neither runs a request nor counts toward a principal's
-limits. Idle connections are closed to make room for new ones (``open_connections``).
+A client whose grants restrict its reads is served by a copy of the API that has the client's
+filtered ``ReadView``. Idle connections, which neither run a request nor count toward a principal's
+limits, are closed to make room for new ones (``open_connections``).
 """

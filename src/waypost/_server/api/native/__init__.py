@@ -15,6 +15,5 @@ A registration, which is a WRITE frame with a ``Register`` command, takes this p
 those receive a PIECE frame, the general response whose body depends on the request. A request that
 fails receives a FAULT frame. ``design/protocol.md`` specifies all frames.
 
-An *agent tunnel* is a connection to the native port on which an agent forwards the requests of
-another API. A write is *in flight* until it has a result.
+An agent also connects to the native port to tunnel the requests of another API.
 """

@@ -11,7 +11,7 @@ automatically, receives only the changes that it missed.
 
 An instance's role in routing, such as "serving", can depend on the other instances. For example, a
 fallback instance starts to serve when the last preferred instance is removed. A batch of changes is
-therefore followed by an event for each such *reassigned* instance.
+therefore followed by an event for each instance whose role it has reassigned.
 """
 
 import asyncio

@@ -1,8 +1,8 @@
 """Apply the commands that create, change and revoke identities and their tokens.
 
-A *rotation* replaces the *ordinary* tokens, which are those without a holder. A holder's token is
-for one machine, such as the token of "billing" that a deploy gives to "web1". There are two ways
-to obtain one, and a new token replaces only the one that its holder obtained in the same way:
+A rotation replaces only the tokens without a holder. A holder's token is for one machine, such as
+the token of "billing" that a deploy gives to "web1". There are two ways to obtain one, and a new
+token replaces only the one that its holder obtained in the same way:
 
 - An admin obtains it for any holder name.
 - A machine whose own identity has the grant ``deploy`` for "billing" obtains it for itself. Such a
@@ -231,7 +231,7 @@ def ending_by(credential: Credential, end_ms: int) -> Credential:
 
 
 def add_credential(catalog: Catalog, command: AddCredential) -> Outcome:
-    """Rotate an identity's token. Earlier ordinary tokens last ``others_live_ms`` at most."""
+    """Rotate an identity's token. Others without a holder last ``others_live_ms`` at most."""
     table = catalog.identities
     before = table.by_name.get(command.name)
     if before is None or command.name in WITHOUT_TOKEN:
@@ -274,8 +274,8 @@ def _after_rotation(
 ) -> tuple[Credential, ...]:
     """Return the earlier tokens that remain after a rotation.
 
-    If ``others_live_ms`` is 0, none remains. Otherwise, the ordinary tokens expire after that time
-    at the latest, and the tokens of holders are unchanged.
+    If ``others_live_ms`` is 0, none remains. Otherwise, the tokens without a holder expire after
+    that time at the latest, and the tokens of holders are unchanged.
     """
     if not command.others_live_ms:
         return ()
@@ -331,8 +331,9 @@ def obtain_token(catalog: Catalog, command: ObtainToken) -> Outcome:
 
     until_ms = end_of_lifetime(catalog, before.lifetime_ms)
     token = Credential(command.sha256, until_ms, holder=command.holder, is_delegated=is_delegated)
-    # The new token goes first, because ``credentials[-1]`` must remain the latest ordinary token.
-    # The stamp stays, because a holder must not be able to end the certificates of the others.
+    # The new token goes first, because ``credentials[-1]`` must remain the latest token without a
+    # holder. The stamp stays, because a holder must not be able to end the certificates of the
+    # others.
     credentials = (token, *others.credentials)
     table.put(replace(others, generation=catalog.next_serial(), credentials=credentials))
     access_changed(catalog)

@@ -6,7 +6,7 @@ A rule depends only on the identity and the command, so it gives the same result
 The ``covers`` functions test whether the patterns of a grant match a name. If a command does not
 name the services that it affects, the grant must contain ``EVERYTHING``.
 
-An alias check *mirrors* the health of another instance, so it needs the right to see that service.
+An alias check mirrors the health of another instance, so it needs the right to see that service.
 """
 
 import re

@@ -1,7 +1,6 @@
 """Apply the logins of workloads, and limit their identities and tokens.
 
-A *shared* token may have been given to several logins of one workload, and an *unshared* token
-belongs to a single login.
+Several logins of one workload may share a token. Any other token belongs to a single login.
 
 All rules together have a limited number of identities and tokens. A rule may take another one only
 while it holds fewer than remain free (see ``fair_room``). For example, one rule can take 500 of

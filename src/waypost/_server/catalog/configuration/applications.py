@@ -70,7 +70,7 @@ class Replica(NamedTuple):
 
 
 def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
-    """Store a record, and clean up after its *departures*, the programs that have left a machine.
+    """Store a record, and clean up after the programs that have left a machine.
 
     The outcome is 1 if anything other than the record's serial has changed, and 0 otherwise.
     """
@@ -138,9 +138,8 @@ def _end_tokens(catalog: Catalog, departures: Sequence[Departure]) -> bool:
     """End the tokens that machines hold of departed programs. Return True if there were any."""
     holders = dict[str, dict[_Holder, bool]]()
     for departure in departures:
-        # A departure names a holder only if the token is *delegated*, which means that the machine
-        # has obtained it with its own identity. Otherwise, an admin has obtained the token under
-        # the machine's name.
+        # A departure names a holder only if the machine has obtained the token with its own
+        # identity. Otherwise, an admin has obtained the token under the machine's name.
         is_delegated = bool(departure.holder)
         holder = _Holder(departure.holder or departure.machine, is_delegated)
         holders.setdefault(departure.program, {})[holder] = departure.is_left_out

@@ -3,10 +3,10 @@
 ``plan`` decides on the changes or refuses them, without modifying the catalog. ``apply`` carries a
 plan out, and ``waypost diff`` shows it.
 
-The *applier* is the client that applies a configuration. An entry belongs to the source that has
-created it and to that source's applier, which an ``EntrySource`` records with the namespace.
-Only they can change or prune it. An admin may act for any applier, and take entries over. An
-entry that already has the wanted value keeps its source, so applying an export changes nothing.
+An entry belongs to the source that has created it and to the client that has applied that source,
+which an ``EntrySource`` records with the namespace. Only they can change or prune it. An admin may
+act for any such client, and take entries over. An entry that already has the wanted value keeps its
+source, so applying an export changes nothing.
 
 A plan gives each entry one action:
 

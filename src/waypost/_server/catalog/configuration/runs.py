@@ -2,10 +2,10 @@
 
 A run is not an instance, so no API can resolve it. It is in one of three states:
 
-- *Running*: it names the session of its ``waypost run`` command, and that session exists.
+- Running: it names the session of its ``waypost run`` command, and that session exists.
 - Lost: it names a session that does not exist. The state is derived when the run is read, so the
   end of a session needs no work here.
-- *Ended*: it names no session.
+- Ended: it names no session.
 
 A program's runs are removed with its declaration, and count toward the quota of its author.
 """

@@ -4,7 +4,8 @@ A check belongs to an instance or to a node. In the private functions, ``record`
 instance's record, or None for a node's check. Each handler finds the checks, computes the new state
 with an ``after_`` function, and stores it with ``set_checked`` or ``set_node_checks``. These
 rewrite a record, and notify its watchers, only if one of its fields changes. Any other change only
-marks the service as *rechecked*. They also close the lock sessions whose check is critical or gone.
+adds the service to ``Applied.rechecked``. They also close the lock sessions whose check is critical
+or gone.
 
 A new check is critical until it has a result. Three flags say why a check is critical:
 
@@ -13,7 +14,7 @@ A new check is critical until it has a result. Three flags say why a check is cr
   running, so it is only suspect, with a ``Silence`` as the reason, until ``eviction`` gives up.
 - ``has_timed_out``: A probe of an instance has timed out (see ``review_timeouts``).
 
-An *agent's session* is a TTL check of a node, which the node's agent renews while it runs.
+While an agent runs, it renews a TTL check of its node, which serves as its session.
 """
 
 from collections.abc import Sequence
@@ -466,8 +467,8 @@ def review_timeouts(catalog: Catalog) -> None:
     """Decide whether the timed-out instances of the changed services may still get calls.
 
     A probe cannot tell a hung instance from one whose workers are all busy. The decision therefore
-    depends on whether the service has a *replacement*: another healthy instance, of a version that
-    the routing rule has not rejected.
+    depends on whether the service has another healthy instance to replace it, of a version that the
+    routing rule has not rejected.
 
     - With a replacement, the timeout counts as a failed check, and the calls go elsewhere.
     - Without one, a call that waits is better than a call that fails. The check is marked as
@@ -497,10 +498,10 @@ def _has_replacement(catalog: Catalog, name: ServiceName) -> bool:
         if tier_of(rule, record.instance.version) == REJECTED:
             continue
 
-        # After a restore from a backup, the healthy instances are *unconfirmed* until their
-        # providers return. Consumers prefer a suspect instance to an unconfirmed one, so a
-        # timed-out instance that stayed suspect would get all calls. An unconfirmed instance
-        # therefore counts as a replacement too.
+        # After a restore from a backup, the healthy instances are unconfirmed until their providers
+        # return. Consumers prefer a suspect instance to an unconfirmed one, so a timed-out instance
+        # that stayed suspect would get all calls. An unconfirmed instance therefore counts as a
+        # replacement too.
         if is_pickable(record) or is_unconfirmed(record):
             return True
     return False

@@ -1,7 +1,7 @@
 """Apply an operator's weight, metadata or drain to instances, and keep it across registrations.
 
 A ``Layer`` stores an override together with the provided values below it. A provider can drain its
-own instance, and a drain by an operator's override is also called *maintenance*.
+own instance, and an operator can drain it for maintenance with an override.
 
 An override outlives its instance for a while, as in Nacos 2, so that it applies again after a
 restart. ``catalog.overrides.gone`` is the queue of such overrides. It maps each to the time at
@@ -11,7 +11,7 @@ An instance can also get an override indirectly. No quota covers those, so they 
 with the instance:
 
 - Instances with secondary ids get a copy of the primary's override, without metadata.
-- An instance that arrives at a drained host *inherits* the drain as its own override (see
+- An instance that arrives at a drained host inherits the drain as its own override (see
   ``values_for``). ``DrainHost`` therefore scans no instances, and an operator can return a single
   instance while its host stays drained.
 """

@@ -1,7 +1,7 @@
 """Apply the commands that open, suspend and end sessions, and update the sessions' instances.
 
 Commands about an earlier connection have an earlier attachment number, and are ignored. The
-instances of a silent session are suspect. The session stays open while it has instances, and
+instances of a suspect session are suspect too. The session stays open while it has instances, and
 ``eviction`` decides how long that is.
 """
 
@@ -95,7 +95,7 @@ def expire(catalog: Catalog, command: Expire) -> Outcome:
 
 
 def sweep(catalog: Catalog, command: Sweep) -> Outcome:
-    """Remove the evicted instances that have a silent session, and make the others critical."""
+    """Remove the evicted instances that have a suspect session, and make the others critical."""
     count = 0
     for name, instance_id, revision, why in command.evictions:
         record = catalog.find(name, instance_id)
@@ -117,7 +117,7 @@ def has_suspect_session(record: Record) -> bool:
 def report_of_silence(
     catalog: Catalog, session_id: SessionId, attachment: Attachment, silent_ms: int
 ) -> Suspect | Expire | None:
-    """Return the command that the catalog still needs for a silent session, if any.
+    """Return the command that the catalog still needs for a suspect session, if any.
 
     A session without instances ends, so a lock is released on time.
     """

@@ -1,8 +1,9 @@
 """Decide whether a version is accepted, is a canary or is rejected.
 
-Each function takes a service's routing rule and returns the next one. A rollout is *started* when
-it is created, and has *begun* once its canary has registered. The argument ``running`` maps each
-version with an instance that is not draining to its number of healthy instances, which may be 0.
+Each function takes a service's routing rule and returns the next one. A rollout can be started
+before its canary has registered, but it begins only with that registration. The argument
+``running`` maps each version with an instance that is not draining to its number of healthy
+instances, which may be 0.
 
 The catalog calls ``after_registration`` in the log entry that registers an instance, so neither a
 consumer nor a readiness probe can see a new version before its rule. Operators and the rollout

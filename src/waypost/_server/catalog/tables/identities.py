@@ -1,7 +1,7 @@
 """The table of identities and their credentials.
 
-A token is first *valid*. After it has *expired*, it is still recognized for some time, although it
-authenticates nobody. Finally, the catalog forgets it.
+An expired token is still recognized for some time, although it authenticates nobody. Finally, the
+catalog forgets it.
 
 An identity with an empty stamp, such as a revoked workload, may call no service.
 """
@@ -29,7 +29,7 @@ _CLOCK_SKEW_MS: Final = 3_600_000
 _RETAINED_MS: Final = 30 * 86_400_000
 
 # How long a workload's expired token is recognized, which also keeps its identity in the table.
-# Silent instances are kept for the same time by default.
+# Suspect instances are kept for the same time by default.
 _WORKLOAD_RETAINED_MS: Final = 3_600_000
 
 _latest_expiry_ms: Final = attrgetter("latest_ms")

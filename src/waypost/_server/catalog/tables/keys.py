@@ -1,7 +1,8 @@
 """The sorted key-value table, with tombstones for deleted keys.
 
 Each key has its own revision. The revision of a prefix is that of the latest change under it,
-including deletions. A deletion is therefore remembered as a *tombstone*: the key and its revision.
+including deletions. A deletion is therefore remembered as a tombstone with the key and its
+revision.
 
 As in Consul, a prefix without keys has the revision of the latest change to any key. Otherwise, a
 client that polls several prefixes in turn would block on an empty one while another one changes.

@@ -77,7 +77,7 @@ class ServiceTable:
     def __init__(self, by_name: dict[ServiceName, ServiceEntry] | None = None) -> None:
         self.by_name = {} if by_name is None else by_name
 
-        # The instances that have gone silent, which `Record.suspect` marks. Used as a set.
+        # The instances that `Record.suspect` marks. Used as a set.
         self.suspects: dict[InstanceKey, None] = {}
 
         self.instance_count = sum(map(len, self.by_name.values()))

@@ -1,6 +1,6 @@
 """The cluster's trust state: secret fingerprints, invites and node keys.
 
-In this module, a *node key* is always the SHA-256 hash of its public key.
+This module stores a node's key only as the SHA-256 hash of its public key.
 """
 
 from collections.abc import Mapping

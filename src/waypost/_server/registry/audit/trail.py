@@ -9,12 +9,12 @@ a token, and for all clients while authentication is enforced. The steps that a 
 rollout are recorded with an empty identity. The writes with which a waiting deploy only shows that
 it still runs are left out.
 
-A line has a *description* of each command or changed declaration, such as ``{"what": "drop-key",
-"key": "config/a"}``. Only selected fields are copied into it, and never key values, token hashes or
-the URLs of webhooks. A command that was not carried out has its error code in ``refused``.
+A line describes each command or changed declaration, such as ``{"what": "drop-key", "key":
+"config/a"}``. Only selected fields are copied, and never key values, token hashes or the URLs of
+webhooks. A command that was not carried out has its error code in ``refused``.
 
 Logins, rejected requests and key reads do not pass through the replicated log. Each node records
-them in a separate *access log*, aggregated per identity and minute so that clients cannot flood it.
+them in a separate access log, aggregated per identity and minute so that clients cannot flood it.
 """
 
 import re

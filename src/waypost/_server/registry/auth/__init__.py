@@ -6,7 +6,7 @@
 3. Revocations and quotas are checked again when the entry is applied, so the order of the log
    decides between concurrent requests.
 
-The *security mode* is "open" (grants are not checked), "mixed" (tokens are optional, but the grants
-of a token are checked) or "enforced" (every client is checked). A registry is *secured* once it has
-left the open mode. A ``Usage`` holds the counters of one account (see ``limits``).
+The security mode is "open" (grants are not checked), "mixed" (tokens are optional, but the grants
+of a token are checked) or "enforced" (every client is checked). The last two modes make a registry
+secured. A ``Usage`` holds the counters of one account (see ``limits``).
 """

@@ -221,7 +221,7 @@ class ClientInfo(Holder):
     def forget(self) -> None:
         """Drop the principal at the end of a request, because the next one may have another.
 
-        The connection is lapsed until the next request arrives or another client needs its units.
+        The connection keeps its units until the next request arrives or another client needs them.
         """
         principal = self.principal
         # A request can take minutes, so record its end too if the client is a polling one.
@@ -307,7 +307,7 @@ class ClientInfo(Holder):
         """The counters that this client's memory counts toward, or None if it has no limits."""
         if self.principal is not None:
             return self.principal.usage
-        # The units of a lapsed connection still count toward the principal of its previous request.
+        # Between requests, the units still count toward the principal of the previous request.
         if self._units_usage is not None and self not in self._tracker.between_requests:
             return self._units_usage
         return self._tracker.accounts.usage_of_client(None, self.address)

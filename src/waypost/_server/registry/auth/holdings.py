@@ -3,21 +3,20 @@
 ``connections`` decides which account a connection counts toward. A connection holds three things,
 which are counted separately:
 
-- *Connection units*: one of each resource in ``Holdings.connection_limits``, such as one file
-  descriptor.
-- *Bytes*: its unfinished requests (the resource ``UNFINISHED``) and its watches (``WATCHED``).
-- *Unread responses*: the data that waits in its write buffer (see ``unread``).
+- One unit of each resource in ``Holdings.connection_limits``, such as one file descriptor.
+- The bytes of its unfinished requests (the resource ``UNFINISHED``) and its watches (``WATCHED``).
+- The unread responses that wait in its write buffer (see ``unread``).
 
 Between two requests, a connection has no identity, but its units still count toward the account of
-the last request. Such a connection is *lapsed*. The next request usually has the same account, and
-moving the units twice for each request would be slow.
+the last request. The next request usually has the same account, and moving the units twice for each
+request would be slow.
 
 If an account reaches a limit, the node tries to make room in two ways before it refuses:
 
-1. It releases the units of all lapsed connections.
-2. It *displaces* (closes) a connection of the address that holds the most. The clients without a
-   token share one tenant, to which every client belongs until it has authenticated. If that tenant
-   stayed full, nobody could connect.
+1. It releases the units of all connections that are between two requests.
+2. It closes a connection of the address that holds the most. The clients without a token share one
+   tenant, to which every client belongs until it has authenticated. If that tenant stayed full,
+   nobody could connect.
 """
 
 import asyncio
@@ -109,9 +108,10 @@ class Holder(ABC):
             if is_release or not self._has_left:  # After ``leave``, no new units are taken.
                 self._move_units(usage)
 
-        # The connection must stay lapsed until the move is done. If the move reaches a limit, the
-        # old units of this connection are then released with those of the other lapsed ones. That
-        # calls this method again with None, so ``_move_units`` finds no previous units to return.
+        # The connection must stay in `between_requests` until the move is done. If the move reaches
+        # a limit, the old units of this connection are then released with those of the others in
+        # that set. That calls this method again with None, so ``_move_units`` finds no previous
+        # units to return.
         self._holdings.between_requests.discard(self)
 
     def _move_units(self, usage: Usage | None) -> None:
@@ -142,7 +142,7 @@ class Holder(ABC):
         """Reserve ``count`` units or bytes, or release some if ``count`` is negative.
 
         Raises:
-            Overloaded: A limit is reached, and neither releasing the lapsed connections nor
+            Overloaded: A limit is reached, and neither releasing the units between requests nor
                 displacing others has made room.
         """
         while True:

@@ -1,10 +1,16 @@
-"""Record the permissions that clients have used, for the check in ``features/access/in_use``.
+"""Record which permissions a client has used, so that an admin cannot take one away by mistake.
 
-A *need* is one permission that a client has used, such as resolving the service "orders". Before a
-change takes a permission away, that check looks for clients that still need it.
+Suppose that a client resolves the service "orders":
+
+1. The permission check calls ``Needs.add``, which records the ``Need`` ``(RESOLVE, "orders")``.
+2. ``seen_clients`` regularly calls ``Needs.expire``, which forgets the needs that were not recorded
+   again for some time.
+3. An admin changes the client's grants. ``features/access/in_use`` reads ``Needs.all``, and refuses
+   the change if the new grants would not let the client resolve "orders".
 
 Recording is part of every permission check, so it only adds to a set. Registrations and locks are
-not recorded, because the catalog has their owners.
+not recorded, because the catalog has their owners. In step 3, they become needs with the actions
+``REGISTER`` and ``LOCK``.
 """
 
 from collections.abc import Collection, Generator
@@ -68,6 +74,7 @@ class Needs:
         self._watched: dict[object, Collection[ServiceName]] = {}
 
     def add(self, action: Action, name: str = "") -> None:
+        """Record a need, unless its name is too long or the client has too many needs."""
         if len(name) > _NAME_CHARS_MAX:
             return
 
@@ -81,6 +88,7 @@ class Needs:
             self._others[LIST, ""] = None
 
     def add_command(self, command: Command | Operation) -> None:
+        """Record the needs of a write that the catalog's owners do not show."""
         if isinstance(command, (PutKey, DropKey)):
             self.add(WRITE_KEY, command.key)
         elif isinstance(command, (ReadKey, CheckKey)):

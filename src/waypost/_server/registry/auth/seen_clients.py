@@ -1,10 +1,10 @@
 """List the clients that use a node, for warnings and for the check of changes to permissions.
 
 A client with a connection of its own is listed until the connection closes, so a finished command
-is not listed. A *polling* client, such as an HTTP client, may be disconnected between its requests
-and never reports that it has stopped. It is listed for ``RECENT_S`` after its last request.
+is not listed. A client that polls, as over HTTP, may be disconnected between its requests and never
+reports that it has stopped. It is listed for ``RECENT_S`` after its last request.
 
-A client's *insecure reason* is ``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject
+A client's ``insecure_reason`` is ``NO_TOKEN`` or ``NO_TLS`` if enforced authentication would reject
 it, and is otherwise empty. A DNS query has no credentials, so the grants of the identity ``dns``
 apply to all DNS clients.
 """

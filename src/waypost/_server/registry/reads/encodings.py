@@ -33,9 +33,10 @@ _Generation = dict[_Key, tuple[Any, int]]  # The cached values by key, each with
 class Encodings:
     """The results of the functions that encode instances. Use ``encodings()`` to get the cache.
 
-    A value is *young* when it has been used, and becomes old when the generations change. Only old
-    values are dropped, beginning with the last. A poll that is somewhat larger than the cache thus
-    still finds its first instances, which dropping the least recently used would prevent.
+    The cache has two generations. A use makes a value young, and it becomes old when the
+    generations change. Only old values are dropped, beginning with the last. A poll that is
+    somewhat larger than the cache thus still finds its first instances, which dropping the least
+    recently used would prevent.
     """
 
     def __init__(self) -> None:

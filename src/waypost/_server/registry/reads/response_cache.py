@@ -1,10 +1,10 @@
 """Cache the responses to resolve requests, and the summaries of services.
 
-A *plain query* has no filters. The asynchronous methods process a large service in time slices.
-There are three caches:
+The asynchronous methods process a large service in time slices. There are three caches:
 
-- The encoded response to each service's plain query. Serving such a request takes one lookup and
-  one socket write. Only the revision, age and source fields are encoded outside the cache.
+- The encoded response to each service's plain query, without filters. Serving such a request takes
+  one lookup and one socket write. Only the revision, age and source fields are encoded outside the
+  cache.
 - The summary of each service.
 - The rows of a large service that match a query, plain or not.
 

@@ -1,19 +1,19 @@
 """Deliver the changes of each service to its watchers, exactly once and in order.
 
-An *internal* watcher, which is a cache or an index in this process, receives each batch at once.
-The watchers of clients receive it in a *delivery round*, which may take many iterations of the
-event loop. Changes that occur during a round form the batch of the next round.
+A watcher inside this process, which is a cache or an index, receives each batch at once. The
+watchers of clients receive it in a round of deliveries, which may take many iterations of the event
+loop. Changes that occur during a round form the batch of the next round.
 
 A watcher is in one of three states:
 
-- *Up to date*: It receives each batch. Between rounds, it has been sent all changes up to the
+- Up to date: It receives each batch. Between rounds, it has been sent all changes up to the
   catalog's revision.
-- *Lagging*: Rounds skip it, because its buffer was full, the catalog was replaced, or it has not
+- Lagging: Rounds skip it, because its buffer was full, the catalog was replaced, or it has not
   finished catching up. The node queues nothing for it, and remembers only the last revision that
   was sent. When its buffer has room, it receives a snapshot, or the latest change of each instance
   from the history. A long replay is divided into steps, so that it does not block the event loop.
-- *Suspended*: It may have missed a change because of an exception. It is also marked as
-  lagging, and resumes with a snapshot.
+- Suspended: It may have missed a change because of an exception. It is also marked as lagging, and
+  resumes with a snapshot.
 
 A watcher that moves here from another node may be ahead of this node's catalog. It never receives
 duplicate changes or an older state.

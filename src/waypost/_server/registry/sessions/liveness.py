@@ -66,8 +66,8 @@ class Liveness:
         """Create the object.
 
         ``clock`` returns monotonic nanoseconds. ``last_contact_ns`` returns the time of the last
-        message from a named node, or 0. ``hold_ms`` is the longest time for which a silent instance
-        is kept.
+        message from a named node, or 0. ``hold_ms`` is the longest time for which a suspect
+        instance is kept.
         """
         self._name = name
         self._writes = writes
@@ -127,7 +127,7 @@ class Liveness:
     def build_report(
         self, session: SessionId, attachment: Attachment, silent_ms: int
     ) -> Suspect | Expire | None:
-        """Return the command that reports a silent session, unless the catalog already knows."""
+        """Return the command that reports a suspect session, unless the catalog already knows."""
         return report_of_silence(self._writes.catalog, session, attachment, silent_ms)
 
     def on_applied(self, applied: Applied) -> None:

@@ -1,4 +1,4 @@
-"""Report the sessions of unreachable nodes as silent. This code runs on the leader.
+"""Report the sessions of unreachable nodes as suspect. This code runs on the leader.
 
 Only the node that holds a session's connection can detect whether the client is alive. If the
 leader loses contact with that node, each session first gets a full lease, counted from the last
@@ -168,7 +168,7 @@ class LostNodes:
         """Report the sessions of a node whose leases have ended since ``silent_since_ns``."""
         lost = self._lost.get(name)
         silent_ms = (now_ns - silent_since_ns) // 1_000_000
-        # Reload the list only when it has no due session left. A silent session may stay in the
+        # Reload the list only when it has no due session left. A suspect session may stay in the
         # catalog, so an early reload would check the same sessions again and never reach the rest.
         is_outdated = (
             lost is not None

@@ -1,4 +1,4 @@
-"""Decide whether a silent provider is dead, from attempts to connect to its port.
+"""Decide whether a suspect instance is dead, from attempts to connect to its port.
 
 A refused connection normally proves that the provider is dead. However, a firewall that rejects
 packets also refuses connections. If a firewall may have caused the silence, the first test decides

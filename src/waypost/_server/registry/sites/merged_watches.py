@@ -115,11 +115,10 @@ class MergedWatches:
 class _MergingReader:
     """Wraps the reader of a local watch to add the instances of other sites.
 
-    A watched name is *local* if it is visible to the client and resolves to just the local
-    instances (``Lookup.is_plain``). The changes of such a name are passed on as they are. For every
-    other name, the reader remembers the version of its ``Lookup``, which changes whenever the
-    name's instances may have changed. It sends a snapshot if those versions differ from the ones in
-    the last snapshot.
+    If a watched name is visible to the client and resolves to just the local instances
+    (``Lookup.is_plain``), its changes are passed on as they are. For every other name, the reader
+    remembers the version of its ``Lookup``, which changes whenever the name's instances may have
+    changed. It sends a snapshot if those versions differ from the ones in the last snapshot.
 
     A snapshot also advances ``watcher.sent``, the revision up to which the client has all changes,
     so that the local watch does not send the changes in the snapshot again.

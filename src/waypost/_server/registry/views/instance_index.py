@@ -1,6 +1,6 @@
 """Look up instances by a property, such as their host, without scanning the catalog.
 
-The index maps each *value* of the property to the service and id of each of the instances that have
+The index maps each value of the property to the service and id of each of the instances that have
 it. It is built on first use, and a watch on the catalog then adds new and changed instances. The
 watch removes no entries, so each lookup verifies that an instance still has the value.
 """
@@ -71,9 +71,9 @@ class _KeysByValue[Value: Hashable]:
 class InstanceIndex[Value: Hashable]:
     """An index of the registry's instances by one property.
 
-    A large catalog takes long to index, so a *build* is a generator that indexes one instance per
-    step. All lookups advance the same generator, and no instance is indexed twice. A reset empties
-    the index and replaces the generator.
+    A large catalog takes long to index, so a generator builds the index, one instance per step. All
+    lookups advance the same generator, and no instance is indexed twice. A reset empties the index
+    and replaces the generator.
     """
 
     def __init__(self, reads: ReadView, values_of: Callable[[Record], Collection[Value]]) -> None:

@@ -3,7 +3,7 @@
 New writes collect in an open batch while the previous batch is being written to disk. The open
 batch is appended as soon as the disk write finishes.
 
-When many clients connect at once, each one writes to attach its session. The queue *gathers* these
+When many clients connect at once, each one writes to attach its session. The queue gathers these
 writes for a moment, so that they share log entries.
 
 Pending writes are rerouted when the leader changes. A write that definitely did not reach the log
@@ -189,9 +189,9 @@ class WriteQueue:
         """Queue a write of a connecting client, which may wait for those of other such clients.
 
         ``submit`` is a callback that passes the write to ``offer``. Normally, the write is flushed
-        at once. If it arrives while the write of another client is pending, the queue is *crowded*.
-        When a flush has emptied a crowded queue, the queue stops flushing for ``GATHER_S``, or
-        until any other kind of write arrives.
+        at once. If it arrives while the write of another client is pending, more are likely to
+        follow. Once a flush has emptied the queue, the queue then stops flushing for ``GATHER_S``,
+        or until any other kind of write arrives.
         """
         pending_commands, _ = self.waiting()
         if pending_commands and session != self._latest_session:
