@@ -291,7 +291,7 @@ def _limit_of_eviction(deployment: Deployment, call: Call, provider: Provider) -
         for other in deployment.all_providers
         if other.service == call.service and not _silences(fault, other)
     )
-    return "a silent provider was evicted beside a heard one" if was_replaceable else ""
+    return "a suspect instance was evicted beside a healthy one" if was_replaceable else ""
 
 
 def _outages(deployment: Deployment, call: Call, *programs: Program) -> list[Fault]:

@@ -77,7 +77,7 @@ async def test_eviction_beside_a_heard_provider_is_a_known_limit(deployment: Dep
 
     limits = {each.limit for each in await judge(deployment)}
 
-    assert limits == {"a silent provider was evicted beside a heard one"}
+    assert limits == {"a suspect instance was evicted beside a healthy one"}
 
 
 async def test_misdirected_calls_are_counted(deployment: Deployment) -> None:
