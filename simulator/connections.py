@@ -75,7 +75,7 @@ class SimulatedConnections:
         sessions = self.liveness.sessions
         self.liveness.on_applied(applied)
         check_not_evicted(applied, self._replica.catalog)
-        if any(report.session.startswith(SILENT) for report in applied.silenced):
+        if any(report.session.startswith(SILENT) for report in applied.suspected):
             self._marks.hit("silent provider kept")
         for session_id in applied.reattached:
             session = self._replica.catalog.sessions.find(session_id)

@@ -83,7 +83,7 @@ class Applied(msgspec.Struct):
     rechecked: dict[ServiceName, None] = {}
 
     reattached: list[SessionId] = []  # The sessions that this entry opened, reattached or ended.
-    silenced: list[Suspect] = []  # The reports of suspect sessions, except outdated ones.
+    suspected: list[Suspect] = []  # The reports of suspect sessions, except outdated ones.
 
     # The last records of crashed instances (see `instances/crashes.py`).
     crashed: list[Record] = []

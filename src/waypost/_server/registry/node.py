@@ -285,7 +285,7 @@ class Node:
         if not are_sessions_updated:
             # The update has raised an exception, so compare all sessions with the catalog.
             self.problems.guard(self.liveness.reconcile, self.clock())
-        if applied.silenced:
+        if applied.suspected:
             self.ticker.check_leases_after(0)  # The leader may evict the instances at once.
 
         if applied.attributed and self.audit_trail is not None:

@@ -82,7 +82,7 @@ def suspect(catalog: Catalog, command: Suspect) -> Outcome:
     records = [record for record in catalog.held(session) if not has_suspect_session(record)]
     for record in records:
         set_silence(catalog, record, silence)
-    catalog.applied.silenced.append(command)
+    catalog.applied.suspected.append(command)
     return len(records)
 
 

@@ -14,8 +14,8 @@ from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Denied
 from waypost.model import TTL_MS_DEFAULT
 
-# How long after a restore a silent instance counts as alive. A restore makes every instance silent,
-# and a running provider returns within the default lease.
+# How long after a restore a suspect instance counts as alive. A restore makes every instance
+# suspect, and a running provider returns within the default lease.
 _RECONNECT_MS: Final = TTL_MS_DEFAULT
 
 

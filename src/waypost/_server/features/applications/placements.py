@@ -5,9 +5,9 @@ reverse (an unrecorded one). The list shows a fault at once. It becomes a proble
 ``GRACE_NS``, to allow for a restart or a reconnection. A crash loop is a problem of its service or
 worker instead.
 
-A machine whose programs have all gone silent is one problem. Its loss also degrades each service
-and worker that has other replicas, and may take a member of the cluster with it. Those effects
-become sentences of that problem. A program that is down, or has any other fault, keeps its own.
+A machine whose programs are all suspect is one problem. Its loss also degrades each service and
+worker that has other replicas, and may take a member of the cluster with it. Those effects become
+sentences of that problem. A program that is down, or has any other fault, keeps its own.
 """
 
 import shlex
@@ -311,7 +311,7 @@ def _state_of(program: RecordedProgram, replica: Replica) -> ReplicaState:
 
 
 def _summary_of(groups: list[ReplicaGroup]) -> PlacementState:
-    """Return the state of the worst replica that is not silent, or "lost" if all are silent."""
+    """Return the state of the worst replica that is not suspect, or "lost" if all are."""
     states = {group.state for group in groups}
     for state, summary in _SUMMARIES.items():
         if state in states:

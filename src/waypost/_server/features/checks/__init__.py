@@ -13,7 +13,7 @@ A probed check, such as one of an HTTP endpoint, takes these steps:
 A TTL check has no probes. ``operations`` renews it, and ``deadlines`` expires it.
 
 Apart from the checks, ``reachability`` tests the address of a new instance, ``silent_ports`` that
-of a silent one, and ``takeovers`` keeps a dead instance out while another service has its address.
+of a suspect one, and ``takeovers`` keeps a dead instance out while another service has its address.
 
 Terms:
 

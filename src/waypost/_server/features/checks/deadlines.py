@@ -7,7 +7,7 @@ A check with ``deregister_after_ms`` is *reaped* once it has been critical for t
 instance is removed, or its machine if the check is the session of an agent. A wrong removal is
 often permanent, because many providers never register again. The wait therefore begins again
 whenever a good result could not have arrived, for example while the check's agent is down. It also
-begins again while the catalog keeps a silent instance in use.
+begins again while the catalog keeps a suspect instance in use.
 """
 
 import asyncio
@@ -188,7 +188,7 @@ class Reaper:
             return
 
         entry.reap_timer = self._loop.call_later(RETRY_S, self._poll, entry)
-        if not self._can_receive_results(current) or self._has_silent_instance_in_use(current):
+        if not self._can_receive_results(current) or self._has_suspect_instance_in_use(current):
             self.restart(entry, after_outage=True)
             return
 
@@ -208,8 +208,8 @@ class Reaper:
         # one, so any member that is down could be the reason for the missing renewals.
         return state.check.kind != "ttl" or not self._lacks_member()
 
-    def _has_silent_instance_in_use(self, state: CheckState) -> bool:
-        """Return True if the removal would include a silent instance that clients can resolve."""
+    def _has_suspect_instance_in_use(self, state: CheckState) -> bool:
+        """Return True if the removal would include a suspect instance that clients can resolve."""
         catalog = self._node.catalog
         if _is_instance_check(state):
             keys: Iterable[InstanceKey] = [(state.service, state.id)]

@@ -1,4 +1,4 @@
-"""Test the port of a silent instance, because a refused connection shows that it has died.
+"""Test the port of a suspect instance, because a refused connection shows that it has died.
 
 The silence alone does not: a firewall may reject the provider's connection, a proxy may restart, or
 the route to the registry may be lost. There are two kinds of silence:
@@ -47,7 +47,7 @@ class SilentPorts:
         # The sessions in their grace period, which ends soon. They are tested first.
         self._in_grace = FairQueue[TrackedSession]()
 
-        # The silent sessions that are not in their grace period.
+        # The suspect sessions that are not in their grace period.
         self._others = FairQueue[TrackedSession]()
 
         self._task: asyncio.Task[None] | None = None
@@ -197,7 +197,7 @@ class ExpiredPorts:
         record = self._node.catalog.services.record(port.key)
         host = record.instance.host
         number = record.instance.port
-        # ``SilentPorts`` tests the instances whose own session is silent.
+        # ``SilentPorts`` tests the instances whose own session is suspect.
         if number == NO_PORT or has_suspect_session(record):
             return
 

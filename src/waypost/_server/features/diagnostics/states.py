@@ -72,7 +72,7 @@ Reason = Literal[
     "bad calls",  # Calls fail, and the reason is not "common errors".
     "common errors",  # Calls fail on instances of which none stands out.
     "too few",  # It has fewer usable instances than its declared minimum.
-    "partly silent",  # The heard instances cannot replace the silent ones.
+    "partly silent",  # The other instances cannot replace the suspect ones.
     "impaired",  # It has any other fault.
 ]
 

@@ -13,8 +13,8 @@ from waypost.model import InstanceId, Record, is_resolvable
 # Within this time, a new instance counts as the restart of one that has left cleanly. Supervisors
 # restart a program sooner, and autoscalers wait longer before they reverse a decision.
 REPLACED_MS: Final = 30_000
-# Within this time, a new instance counts as the restart of one that went silent. Kubernetes delays
-# a restart by up to five minutes.
+# Within this time, a new instance counts as the restart of one that turned suspect. Kubernetes
+# delays a restart by up to five minutes.
 RESTARTED_MS: Final = 360_000
 # The zone of calls that may have gone to any of several zones. No real zone has this name.
 _UNKNOWN_ZONE: Final = "\1"

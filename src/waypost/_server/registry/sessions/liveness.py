@@ -133,7 +133,7 @@ class Liveness:
     def on_applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
         self.sessions.mark_unchecked(applied.reattached)
-        for report in applied.silenced:
+        for report in applied.suspected:
             session = self._writes.catalog.sessions.find(report.session)
             if session is not None and session.attachment == report.attachment:
                 self._reconciler.adopt_silence(session, self._clock())
