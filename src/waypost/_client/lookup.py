@@ -8,8 +8,8 @@ instead in these cases:
 - The node has no quorum, and its data is older than the client's.
 - The registry was restored from a backup, and knows less than the client.
 
-This cached data is the view of the service if the client watches it, and otherwise the entry in its
-cache.
+The client's own data is the view of the service if the client watches it, and otherwise the entry
+in its cache. Both count as cached.
 """
 
 import asyncio

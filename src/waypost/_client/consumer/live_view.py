@@ -70,7 +70,7 @@ class LiveView:
     A view is in one of three states:
 
     - Not loaded: It has no data yet. ``ready`` waits for the end of this state.
-    - Live: A watch delivers the data. It is current if the node has a quorum.
+    - Live: A watch delivers the data. The view is also current if the node has a quorum.
     - Loaded, but not live: The data comes from the cache or from a watch that has been lost. The
       next event of a watch makes the view live again. A static view stays in this state.
     """

@@ -14,7 +14,7 @@ The view also hides a loss of the registry's data, as after the restart of an in
 
 If the registry was restored from a backup, the snapshot in step 1 also lists instances whose
 providers have not reconnected yet. If such an instance is callable (``is_awaited``), its record
-does not end the hold, because it is older than the view's own record. It is set aside, and replaces
+does not release it, because that is older than the view's own record. It is set aside, and replaces
 the view's record in step 3.
 
 Invariants: Within one cluster, only ``roll_back`` decreases ``revision``. ``held`` is a subset of

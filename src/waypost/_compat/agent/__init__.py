@@ -14,7 +14,7 @@ the cache.
 
 The *journal* has the latest request about each service, check and maintenance flag of this machine.
 Once the agent has sent all that the registry lacked, it is in sync. A client that sends no token
-borrows the agent's default token.
+uses the agent's default token.
 
 Everything that the agent limits is divided among accounts. A request's account is the identity of
 its token, or the client's address while that identity is unknown (see ``accounts``).

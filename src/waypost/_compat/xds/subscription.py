@@ -1,7 +1,7 @@
 """Track which resources of one type an xDS client wants, has received, and still has to get.
 
-A wildcard includes only the canonical spelling of a cluster's name, such as ``orders`` or
-``orders:h2``, but not ``orders:8080``.
+A wildcard includes only the canonical names, as Waypost spells Envoy's clusters, such as ``orders``
+or ``orders:h2``, but not ``orders:8080``.
 
 ``ClusterOrder`` has the state for the order in which ``stream`` sends changes to Envoy.
 

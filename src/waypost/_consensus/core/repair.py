@@ -5,8 +5,8 @@ them, and verified against their own header or the ``prev`` field of the next en
 al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018). Until then, they are neither
 dropped nor acknowledged, and the member does not start elections.
 
-A damaged disk may have lost acknowledged entries or promises (votes). The member then does not
-count toward a quorum until it has taken these steps:
+If ``HardState.suspect`` is set, the disk may have lost acknowledged entries or promises (votes).
+The member then does not count toward a quorum until it has taken these steps:
 
 1. It asks every other member for its highest promised ballot, in a ``LogHello`` message. A
    candidate always promises its own ballot, so the maximum covers any promise that was lost.

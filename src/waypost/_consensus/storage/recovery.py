@@ -8,7 +8,7 @@ the batch was written. The meaning of damage depends on whether it lies in the s
   scanned for frames that are still readable.
 * Damage after the synced part is a torn write if it includes a sector that was never written. A
   crash interrupted that write before it was reported as durable, so the log ends before the batch.
-* Any other damage after the synced part puts the disk itself in doubt. A power loss cannot explain
+* Any other damage after the synced part makes the disk itself suspect. A power loss cannot explain
   it (see ``records``), and the bytes may have held acknowledged writes. A node cannot resolve this
   case alone (Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage", FAST 2018).
 

@@ -8,7 +8,7 @@ A record combines three inputs, so readers need not know about any of them:
 3. The record's health is the worst of the declared health, the instance's own checks and those of
    its node (``checks``).
 
-"Node" here means a machine that instances run on, and not a server of the registry. ``crashes``
-remembers an instance that was removed without a request. One from a restored backup is unconfirmed
-until something shows that it still runs.
+"Node" here means a machine that instances run on, and not a server of the registry. ``crashes`` is
+about the instances that were removed without a request. An instance from a restored backup is
+unconfirmed until something shows that it still runs.
 """

@@ -1,6 +1,6 @@
 """The table of identities and their credentials.
 
-An expired token is still recognized for some time, although it authenticates nobody. Finally, the
+An expired token is still recognized for some time, although it authenticates nobody. Then the
 catalog forgets it.
 
 An identity with an empty stamp, such as a revoked workload, may call no service.

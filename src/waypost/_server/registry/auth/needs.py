@@ -88,7 +88,7 @@ class Needs:
             self._others[LIST, ""] = None
 
     def add_command(self, command: Command | Operation) -> None:
-        """Record the needs of a write that the catalog's owners do not show."""
+        """Record the needs of a command that uses a key or updates an instance's health."""
         if isinstance(command, (PutKey, DropKey)):
             self.add(WRITE_KEY, command.key)
         elif isinstance(command, (ReadKey, CheckKey)):

@@ -190,8 +190,8 @@ class WriteQueue:
 
         ``submit`` is a callback that passes the write to ``offer``. Normally, the write is flushed
         at once. If it arrives while the write of another client is pending, more are likely to
-        follow. Once a flush has emptied the queue, the queue then stops flushing for ``GATHER_S``,
-        or until any other kind of write arrives.
+        follow. In that case, once a flush has emptied the queue, the queue stops flushing for
+        ``GATHER_S``, or until any other kind of write arrives.
         """
         pending_commands, _ = self.waiting()
         if pending_commands and session != self._latest_session:
