@@ -133,8 +133,16 @@ class BalancedCall[R](CallAdapter[R]):
         self.method = method
         self.can_resend = can_resend
 
-        settings = router.settings_for(service)
+        settings = route.settings
+        if (
+            settings is None
+            or settings.arguments is not router.overrides
+            or settings.declared != service.live_view.calls
+        ):
+            settings = router.settings_for(service)
+            route.settings = settings
         self.settings = settings
+
         self.began_s = monotonic()
         self.ends_s = self.began_s + min(timeout_s, settings.deadline_s)
         self.limit_s = settings.first_attempt_limit_s
@@ -568,27 +576,26 @@ class SyncCall[R](BalancedCall[R]):
     def run(self) -> R:
         try:
             step = self.first()
-            while not isinstance(step, Return):
-                if isinstance(step, Wait):
+            while True:
+                if isinstance(step, TrackedEndpoint):
+                    started = self.begin(step)
+                    try:
+                        response = self.send(step)
+                    except BaseException as error:  # noqa: BLE001
+                        step = self.after_error(started, error)
+                        continue
+
+                    following = self.after_response(started, response)
+                    if following is None:
+                        return response
+                    if self.has_open_body(response):
+                        self.discard(response)
+                    step = following
+                elif isinstance(step, Wait):
                     self.pause(step)
                     step = self.next_step()
-                    continue
-
-                started = self.begin(step)
-                try:
-                    response = self.send(step)
-                except BaseException as error:  # noqa: BLE001
-                    step = self.after_error(started, error)
-                    continue
-
-                following = self.after_response(started, response)
-                if following is None:
-                    return response
-                if self.has_open_body(response):
-                    self.discard(response)
-                step = following
-
-            return self.result()
+                else:
+                    return self.result()
         finally:
             self.finish()
 
@@ -610,27 +617,26 @@ class AsyncCall[R](BalancedCall[R]):
     async def run(self) -> R:
         try:
             step = self.first()
-            while not isinstance(step, Return):
-                if isinstance(step, Wait):
+            while True:
+                if isinstance(step, TrackedEndpoint):
+                    started = self.begin(step)
+                    try:
+                        response = await self.send(step)
+                    except BaseException as error:  # noqa: BLE001
+                        step = self.after_error(started, error)
+                        continue
+
+                    following = self.after_response(started, response)
+                    if following is None:
+                        return response
+                    if self.has_open_body(response):
+                        await self.discard(response)
+                    step = following
+                elif isinstance(step, Wait):
                     await self.route.pause(step)
                     step = self.next_step()
-                    continue
-
-                started = self.begin(step)
-                try:
-                    response = await self.send(step)
-                except BaseException as error:  # noqa: BLE001
-                    step = self.after_error(started, error)
-                    continue
-
-                following = self.after_response(started, response)
-                if following is None:
-                    return response
-                if self.has_open_body(response):
-                    await self.discard(response)
-                step = following
-
-            return self.result()
+                else:
+                    return self.result()
         finally:
             self.finish()
 

@@ -17,6 +17,7 @@ from waypost._client.balance.endpoint import TrackedEndpoint
 from waypost._client.balance.outcome import Outcome
 from waypost._client.balance.retries import Wait
 from waypost._client.calls import any_loop
+from waypost._client.calls.settings import EffectiveSettings
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost.errors import WaypostError
 
@@ -51,6 +52,9 @@ class Route:
 
         # The time from which a service without instances is looked up again.
         self.next_lookup_at_s = 0.0
+
+        # The settings of the latest call, which save the next one a slower lookup in the router.
+        self.settings: EffectiveSettings | None = None
 
         self.budget = RetryBudget(monotonic())
 

@@ -135,7 +135,7 @@ class CallRouter:
         # For each "host:port" that is not a service, the time at which to check again.
         self._ordinary_until_s: dict[str, float] = {}
 
-        self._overrides = overrides
+        self.overrides = overrides
         # The combined settings for each set of settings that a service has declared.
         self._settings: dict[CallSettings, EffectiveSettings] = {}
 
@@ -156,7 +156,7 @@ class CallRouter:
         pool_options = self._pool_options | {"default_policy": policy}
         return CallRouter(
             self._registry,
-            overrides=self._overrides,
+            overrides=self.overrides,
             services=self._services,
             pool_options=pool_options,
         )
@@ -167,7 +167,7 @@ class CallRouter:
         if settings is None:
             if len(self._settings) >= _SETTINGS_MAX:
                 self._settings.clear()
-            settings = EffectiveSettings(self._overrides, declared)
+            settings = EffectiveSettings(self.overrides, declared)
             self._settings[declared] = settings
         return settings
 

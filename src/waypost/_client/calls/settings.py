@@ -23,6 +23,9 @@ class EffectiveSettings:
     """The settings in effect for the calls of one balancer to one service."""
 
     def __init__(self, arguments: Mapping[str, Any], declared: CallSettings) -> None:
+        self.arguments = arguments
+        self.declared = declared
+
         of_service = {
             name: value
             for name, value in _as_arguments(declared).items()

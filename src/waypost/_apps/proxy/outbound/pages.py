@@ -451,10 +451,14 @@ class PageRequest:
 
 def validators_of(request: Request, service: str) -> Validators | None:
     """Return the validators of a browser's request that may be for a page or for code."""
+    is_from_browser = _is_from_browser(request)
+    if not is_from_browser and b"sec-fetch-dest" not in request.by_name:
+        return None  # Most requests are a program's, so they skip the search for a purpose.
+
     purpose = _purpose_of(request)
     if purpose == "image" or request.method != b"GET":  # An outdated image breaks no page.
         return None
-    if purpose == "other" and not _is_from_browser(request):
+    if purpose == "other" and not is_from_browser:
         return None
     return Validators(request, service, purpose)
 
