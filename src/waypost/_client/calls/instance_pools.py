@@ -4,12 +4,11 @@ Each HTTP or gRPC client has one ``InstancePools``, with this structure::
 
     InstancePools
         _ServicePools    one for each service
-            _Entry       one for each pair of a target and a destination; it holds one pool
-        _Shortcut        one for each target; it caches the entry that the target used last
+            _Entry       one for each pair of ``_Wanted`` and ``Destination``; it holds one pool
+        _Shortcut        one for each ``_Wanted``; it caches the entry that was used last
 
-A *pool target* is what a call asks for: an instance, and the name and the port in the caller's URL.
-A *destination* is how to connect for it: the address, the name that TLS verifies, and so on. A
-target gets a new destination if the instance registers another port, or the certificate is renewed.
+A call wants an instance, under the name and the port in the caller's URL. The ``Destination`` for
+that changes if the instance registers another port, or the certificate is renewed.
 
 A pool is closed for one of these reasons, but never while it has a call in flight:
 
@@ -97,16 +96,16 @@ _process_budget: Final = ConnectionBudget()
 
 # What a call connects to: the endpoint, name, port, needs_tls and server_name passed to `of`. It is
 # a plain tuple because every request builds one, and it is only used as a key.
-_Target = tuple[TrackedEndpoint, str, WantedPort, bool, str]
+_Wanted = tuple[TrackedEndpoint, str, WantedPort, bool, str]
 
 
 class _Entry[P]:
     def __init__(
-        self, pool: P, endpoint: TrackedEndpoint, target: _Target, destination: Destination
+        self, pool: P, endpoint: TrackedEndpoint, wanted: _Wanted, destination: Destination
     ) -> None:
         self.pool = pool
         self.endpoint = endpoint
-        self.target = target
+        self.wanted = wanted
         self.destination = destination
         self.used_s = monotonic()
 
@@ -118,12 +117,12 @@ class _ServicePools[P]:
     """The pools of one service, and its recent peak of calls in flight.
 
     The limit on the pools follows the peak instead of the current number of calls, so that the
-    pools last from one burst of calls to the next. The service is *near its peak* while it has more
-    than half of ``peak_in_flight``. If it has not been for ``UNUSED_S``, the peak is reset.
+    pools last from one burst of calls to the next. The peak is reset once the service has had at
+    most half as many calls in flight for ``UNUSED_S``.
     """
 
     def __init__(self) -> None:
-        self.entries: dict[tuple[_Target, Destination], _Entry[P]] = {}
+        self.entries: dict[tuple[_Wanted, Destination], _Entry[P]] = {}
         self.peak_in_flight = 0
         self.last_near_peak_s = 0.0
 
@@ -144,7 +143,7 @@ class _ServicePools[P]:
 
 
 class _Shortcut[P](msgspec.Struct, eq=False):
-    """The pool that a target has used last. It is valid for one registration and certificate."""
+    """The latest pool for a ``_Wanted``. It is valid for one registration and certificate."""
 
     instance: Instance
     certificate: object
@@ -163,7 +162,7 @@ class InstancePools[P]:
         self._is_busy = is_busy
         self._groups: dict[LiveService, _ServicePools[P]] = {}
         # A cache with which most calls find their pool without taking the lock.
-        self._shortcuts: dict[_Target, _Shortcut[P]] = {}
+        self._shortcuts: dict[_Wanted, _Shortcut[P]] = {}
 
         self._lock = threading.Lock()
         self._next_sweep_s = 0.0
@@ -181,11 +180,11 @@ class InstancePools[P]:
         server_name: str = "",
     ) -> P:
         """Return the pool for a call. The last arguments are those of ``destination_of``."""
-        target = endpoint, name, port, needs_tls, server_name
+        wanted = endpoint, name, port, needs_tls, server_name
         instance = endpoint.record.instance
         certificate = service.tls.certificate
 
-        shortcut = self._shortcuts.get(target)
+        shortcut = self._shortcuts.get(wanted)
         if (
             shortcut is None
             or shortcut.instance is not instance
@@ -193,15 +192,15 @@ class InstancePools[P]:
         ):
             destination = destination_of(instance, name, port, needs_tls, server_name)
             destination = secured(destination, instance, service)
-            key = target, destination
+            key = wanted, destination
             with self._lock:
                 group = self._groups.setdefault(service, _ServicePools())
                 if key not in group.entries:
                     pool = self._make(instance, destination)
-                    group.entries[key] = _Entry(pool, endpoint, target, destination)
+                    group.entries[key] = _Entry(pool, endpoint, wanted, destination)
                     self._has_grown = True
                 shortcut = _Shortcut(instance, certificate, group.entries[key], group)
-                self._shortcuts[target] = shortcut
+                self._shortcuts[wanted] = shortcut
 
         # Record the use, on which the limits depend. This is inline because every request runs it.
         now_s = monotonic()
@@ -301,12 +300,12 @@ class InstancePools[P]:
         # Remove the shortcut before the check, because ``of`` reads it without the lock. An attempt
         # is in flight before it calls ``of``. The check therefore either sees the attempt, or the
         # attempt finds no shortcut and waits for the lock.
-        self._shortcuts.pop(entry.target, None)
+        self._shortcuts.pop(entry.wanted, None)
         is_busy = self._is_busy(entry.pool) if self._is_busy else entry.endpoint.in_flight > 0
         if is_busy:
             return False
 
-        del group.entries[entry.target, entry.destination]
+        del group.entries[entry.wanted, entry.destination]
         taken.append(entry.pool)
         return True
 

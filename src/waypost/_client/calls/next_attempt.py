@@ -1,9 +1,6 @@
 """Collects the facts for ``retries.decide``, and finds the instance for a retry.
 
 Only a call whose first attempt has failed, or has found no instance, needs this module.
-
-An instance is *untried* if the call has not used it yet, or has used it only before it restarted on
-another port. An *avoided* instance gets a retry only if no other untried instance is left.
 """
 
 from time import monotonic
@@ -74,7 +71,11 @@ class NextAttempt:
             budget.note_failure(started.endpoint, failure.kind, now_s)
 
     def next_step(self, avoided: frozenset[InstanceId]) -> Step:
-        """Decide how the call continues. The retry budget may add instances to ``avoided``."""
+        """Decide how the call continues.
+
+        An instance in ``avoided`` gets a retry only if the call has tried all others. The retry
+        budget may add instances to that set.
+        """
         now_s = monotonic()
         serving = self._route.service.pool.serving
         versions = exhausted_versions(self.state)
@@ -99,6 +100,7 @@ class NextAttempt:
         return decision
 
     def _is_untried(self, endpoint: TrackedEndpoint) -> bool:
+        """Return True if the call has not used an instance, or only on an earlier port."""
         return self._tried_ports.get(endpoint) != endpoint.instance.port
 
     def _tried_ids(self, untried: list[TrackedEndpoint]) -> set[InstanceId]:

@@ -1,9 +1,9 @@
 """Decides which URLs name a service, and finds their routes. Every adapter uses these rules.
 
-The host of a URL is either a service or an *ordinary host*, which is called without Waypost.
+The host of a URL is either a service, or an ordinary host that is called without Waypost.
 
-- An *explicit* name is a service with any port. It is a name under ".waypost", or one of the
-  ``services`` that the user has listed.
+- A name under ".waypost", or one of the ``services`` that the user has listed, is always a service,
+  with any port.
 - A *short name* is a host without a dot, such as ``orders``. It is a service, unless it has no
   instances and DNS knows it. A name under ".consul" may belong to a real Consul, so it counts as a
   short name too.
@@ -106,7 +106,8 @@ class CallRouter:
     ======================  ===================  ======================
     Kind of host            Example              Lookup
     ======================  ===================  ======================
-    Explicit or short name  ``orders``           ``_look_up_by_name``
+    Always a service        ``orders.waypost``   ``_look_up_by_name``
+    Short name              ``orders``           ``_look_up_by_name``
     Short name with a port  ``search:9200``      ``_look_up_with_port``
     Name with a site        ``orders.west``      ``_look_up_at_site``
     Any other               ``api.example.com``  None (ordinary host)
@@ -231,12 +232,12 @@ class CallRouter:
         """Return the result of ``find`` if it is known, or else a blocking function to get it."""
         host = host.lower().removesuffix(".")
         has_other_port = port != DEFAULT_PORTS.get(scheme)
-        if port is not None and has_other_port and not self._is_explicit(host):
+        if port is not None and has_other_port and not self._is_always_service(host):
             return self._find_cached_with_port(host, port)
 
         if route := self.routes.get(host):
             return route
-        if self._is_explicit(host) or self._is_short_name(host):
+        if self._is_always_service(host) or self._is_short_name(host):
             return self._find_cached_by_name(host)
         if self._may_name_site(host):
             return partial(self._look_up_at_site, host)
@@ -276,7 +277,7 @@ class CallRouter:
         """
         return candidates_of(host, self._client().cache.names.only_site)
 
-    def _is_explicit(self, host: str) -> bool:
+    def _is_always_service(self, host: str) -> bool:
         return host.endswith((SUFFIX, LITERAL)) or host in (self._services or ())
 
     def _may_name_site(self, host: str) -> bool:
@@ -298,7 +299,7 @@ class CallRouter:
     def _look_up_by_name(self, host: str, route: Route, assumed: list[Candidate]) -> Route | None:
         """Load ``route``, which is the first ``assumed`` candidate, and the others if necessary."""
         if _needs_loading(route):
-            may_be_ordinary = not self._is_explicit(host)
+            may_be_ordinary = not self._is_always_service(host)
             route.load(dns_name=host if may_be_ordinary else None)  # This sets ``is_in_dns``.
 
         candidates = self.candidates(host)
@@ -383,7 +384,7 @@ class CallRouter:
             return route
 
         # Without instances, the name is still taken for a service unless DNS knows it.
-        is_ordinary = route.is_in_dns and not self._is_explicit(key)
+        is_ordinary = route.is_in_dns and not self._is_always_service(key)
         return None if is_ordinary else route
 
     def _remember_ordinary(self, key: str, until_s: float) -> None:

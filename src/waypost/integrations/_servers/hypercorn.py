@@ -4,8 +4,8 @@ A server runs ``worker_serve``, which calls ``Config.create_sockets`` unless it 
 sockets, and then waits in ``raise_shutdown``. The wrappers of these three functions share their
 state through ``_current``.
 
-A worker process does not stop on a signal. It awaits a *shutdown trigger*, which polls an event of
-the parent process. The patch extends that trigger so that it also drains the instance.
+A worker process does not stop on a signal. It awaits hypercorn's ``shutdown_trigger``, which polls
+an event of the parent process. The patch extends that trigger so that it also drains the instance.
 """
 
 import signal

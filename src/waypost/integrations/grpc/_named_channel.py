@@ -1,10 +1,8 @@
 """The channel to a service, as far as it is the same for blocking and asyncio code.
 
-A ``NamedChannel`` is the channel that the user holds. It opens one *subchannel*, which is an
-ordinary gRPC channel, for each instance that it calls. A stub gets a ``NamedMethod`` for each RPC
-method, and each invocation of that method is a ``GrpcCall``.
-
-A *method kind* is gRPC's name for its request and response, such as "unary_stream".
+A ``NamedChannel`` is the channel that the user holds. It opens an ordinary gRPC channel for each
+instance that it calls, which is a subchannel in gRPC's terms. A stub gets a ``NamedMethod`` for
+each RPC method, and each invocation of that method is a ``GrpcCall``.
 """
 
 import sys
@@ -223,7 +221,7 @@ class NamedMethod:
         more: dict[str, Any],
     ) -> None:
         self.channel = channel
-        self.kind = kind
+        self.kind = kind  # gRPC's name for the request and the response, such as "unary_stream".
         self.path = path
         self.is_idempotent = bool(_declared_idempotency(path))
         self._arguments = path, codecs, more

@@ -2,9 +2,9 @@
 
 The patched ``urlopen`` calls ``open_by_name``. A request then passes through three kinds of pools:
 
-1. The *program's pool* is the one on which the program has called ``urlopen``.
+1. The program has called ``urlopen`` on its own pool.
 2. A ``NamedPool`` picks an instance, and retries on others. It has no connections.
-3. A *clone* of the program's pool holds the connections to one instance. Cloning keeps the behavior
+3. A clone of the program's pool holds the connections to one instance. Cloning keeps the behavior
    of subclasses, such as botocore's handling of ``Expect: 100-continue``.
 
 Each clone belongs to a ``_CloneManager``. The program's pool stores the managers of all instances
@@ -207,8 +207,8 @@ def _clone_pool(
 class _CloneManager:
     """Holds the clone for one instance, and offers it to ``NamedPool`` as a pool manager would.
 
-    The clone is made from a *template*. That is the program's pool, unless the instance requires
-    TLS and the program's pool is for plain HTTP. In that case, it is a new HTTPS pool.
+    It clones the program's pool, unless the instance requires TLS and that pool is for plain HTTP.
+    In that case, it clones a new HTTPS pool.
     """
 
     def __init__(self, program_pool: Any, destination: Destination, urlopen: Any) -> None:

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from waypost._apps.proxy.outbound.resets import has_replacement, why_wrong
+from waypost._apps.proxy.outbound.resets import has_replacement, why_leave
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost.model import SITE_KEY, Instance, Query, Record, Silence
 
@@ -31,7 +31,7 @@ def record(*, instance: dict | None = None, **fields: object) -> Record:
     ],
 )
 def test_fact_makes_an_instance_wrong(now: Record, rule: RoutingRule | None, why: str) -> None:
-    assert why in why_wrong(CONNECTED, now, PRIMARY, rule)
+    assert why in why_leave(CONNECTED, now, PRIMARY, rule)
 
 
 @pytest.mark.parametrize(
@@ -49,7 +49,7 @@ def test_fact_makes_an_instance_wrong(now: Record, rule: RoutingRule | None, why
     ],
 )
 def test_doubt_or_preference_does_not(now: Record | None, rule: RoutingRule | None) -> None:
-    assert not why_wrong(CONNECTED, now, PRIMARY, rule)
+    assert not why_leave(CONNECTED, now, PRIMARY, rule)
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Tells whether a browser's request without the page cookie comes from a page of this service.
+"""Tells whether a browser's request without a page's cookie comes from a page of this service.
 
 Such a page was loaded before the release or from a cache, so only the old version fits it. If
 another service has served the page, however, this one is the page's API, and its canary needs a
@@ -7,10 +7,10 @@ such as an admin page. The evidence must concern the request's own page. From th
 
 1. The request is of a kind that a page sends only to its own server. This needs no memory, so it
    also works in a proxy that has just started, and behind a cache that serves every page.
-2. The ``Referer`` is in a *section*, the first segment of a path, in which the service has pages.
-3. The service has the home page, and its new pages make requests to the same section. A gateway
-   that strips a prefix makes an API's admin page look like that too, so each page load vouches for
-   only a few requests.
+2. The ``Referer`` has the same first path segment as one of the service's pages.
+3. The service has the home page, and its new pages make requests with the same first segment. A
+   gateway that strips a prefix makes an API's admin page look like that too, so each page load
+   vouches for only a few requests.
 
 A request with the cookie may also come from another version's page, because all tabs of a browser
 share one cookie. The proxy therefore remembers which version has accepted or lacked a form's URL.
@@ -31,10 +31,10 @@ _HOME: Final = b""
 _REQUESTS_PER_PAGE: Final = 20  # The number of requests for which one page load vouches.
 _VOUCHED_MAX: Final = 10 * _REQUESTS_PER_PAGE
 
-# The number of sections that are remembered. Clients can invent any number of them.
-_SECTIONS_MAX: Final = 256
+# The number of path segments that are remembered. Clients can invent any number of them.
+_SEGMENTS_MAX: Final = 256
 
-_SECTION_BYTES_MAX: Final = 64
+_SEGMENT_BYTES_MAX: Final = 64
 _ACTIONS_MAX: Final = 4_096
 
 
@@ -42,10 +42,10 @@ class OwnPages:
     """What one proxy has learned about the pages of a service."""
 
     def __init__(self) -> None:
-        # The sections in which the service has pages, as an ordered set with the latest last.
+        # The first path segments of the service's pages, as an ordered set with the latest last.
         self._with_pages: dict[bytes, None] = {}
 
-        # The sections to which the service's pages make requests.
+        # The first path segments of the requests that those pages make.
         self._requested: dict[bytes, None] = {}
 
         self._has_home_page = False
@@ -58,20 +58,20 @@ class OwnPages:
     def note_page(self, request: Request) -> None:
         """Record that the service has responded to a request with a page."""
         self._vouched = min(self._vouched + _REQUESTS_PER_PAGE, _VOUCHED_MAX)
-        section = _section_of(request.target)
-        if section == _HOME:
+        segment = _first_segment(request.target)
+        if segment == _HOME:
             self._has_home_page = True
         else:
-            _remember(self._with_pages, section)
+            _remember(self._with_pages, segment)
 
     def note_page_data(self, request: Request) -> None:
         """Record that the service has rendered a part of the page that has made a request."""
         if referer := request.by_name.get(b"referer"):
-            _remember(self._with_pages, _section_of(_path_of(referer)))
+            _remember(self._with_pages, _first_segment(_path_of(referer)))
 
     def note_request(self, request: Request) -> None:
         """Record a request that has the cookie of one of the service's pages."""
-        _remember(self._requested, _section_of(request.target))
+        _remember(self._requested, _first_segment(request.target))
 
     def note_action(self, request: Request, version: str, *, exists: bool) -> None:
         """Record that a version has accepted or lacked a request that must not be repeated."""
@@ -101,10 +101,10 @@ class OwnPages:
             page = _path_of(referer)
             # Some referrer policies reduce every page's path to "/".
             is_to_own_url = page != b"/" and page == request.target.partition(b"?")[0]
-            if is_to_own_url or _section_of(page) in self._with_pages:
+            if is_to_own_url or _first_segment(page) in self._with_pages:
                 return True
 
-        is_usual = self._has_home_page and _section_of(request.target) in self._requested
+        is_usual = self._has_home_page and _first_segment(request.target) in self._requested
         if is_usual and self._vouched:
             self._vouched -= 1
             return True
@@ -142,12 +142,12 @@ def _path_of(url: bytes) -> bytes:
     return b"/" + without_query.partition(b"://")[2].partition(b"/")[2]
 
 
-def _section_of(path: bytes) -> bytes:
-    return path[1 : 1 + _SECTION_BYTES_MAX].partition(b"?")[0].partition(b"/")[0]
+def _first_segment(path: bytes) -> bytes:
+    return path[1 : 1 + _SEGMENT_BYTES_MAX].partition(b"?")[0].partition(b"/")[0]
 
 
-def _remember(sections: dict[bytes, None], section: bytes) -> None:
-    sections.pop(section, None)
-    sections[section] = None
-    if len(sections) > _SECTIONS_MAX:
-        del sections[next(iter(sections))]
+def _remember(segments: dict[bytes, None], segment: bytes) -> None:
+    segments.pop(segment, None)
+    segments[segment] = None
+    if len(segments) > _SEGMENTS_MAX:
+        del segments[next(iter(segments))]

@@ -1,8 +1,8 @@
 """Keeps a web page on one version, while several versions of its service get calls.
 
-1. The balancer picks a version for each new page load. The response sets the *page cookie*, which
-   sends the page's other requests to the same version.
-2. If the response is a redirect, it sets the short-lived *redirect cookie* instead, which keeps the
+1. The balancer picks a version for each new page load. The response sets a cookie, which sends the
+   page's other requests to the same version.
+2. If the response is a redirect, it sets a second, short-lived cookie instead, which keeps the
    browser's next request for a page on that version. It also counts the redirects, to end a loop.
 3. Versions normally have different scripts, styles, fonts and images. If one lacks such a file, the
    proxy asks another version (``after_page_response``).
@@ -19,17 +19,17 @@
 The ``Purpose`` of a request decides how it is treated:
 
     Purpose          Kind         Follows                                    Sets cookies
-    page             navigation   the redirect cookie                        yes
-    dependent page   navigation   the redirect cookie, or else the page's    yes
-    code, image      file         the page cookie                            no
-    other                         the page cookie                            no
+    page             navigation   the redirect's cookie                      yes
+    dependent page   navigation   the redirect's cookie, or else the page's  yes
+    code, image      file         the page's cookie                          no
+    other                         the page's cookie                          no
 
 The cookies hold all of the state, so the requests of a page may pass through different proxies.
 They can select only a version that gets calls anyway, and the service never receives them. Their
 names contain a tag, a short hash, of the service, because several services can share a host:
 
-    waypost-SERVICE_TAG=VERSION_TAG.LOAD_ID                      the page cookie
-    waypost-SERVICE_TAG-next=VERSION_TAG.LOAD_ID.REDIRECTS       the redirect cookie
+    waypost-SERVICE_TAG=VERSION_TAG.LOAD_ID                      the page's cookie
+    waypost-SERVICE_TAG-next=VERSION_TAG.LOAD_ID.REDIRECTS       the redirect's cookie
 
 Sources: RFC 6265 (cookies), RFC 9111 (caching), and W3C Fetch Metadata Request Headers.
 """

@@ -156,8 +156,8 @@ class LocalPort:
                 connection.time_out()
 
         if not self.connections.keeps_connections:
-            # An instance is wrong if it was replaced or its version was rejected, for example.
-            self._resetter.reset_wrong_calls(self.open_calls)
+            # Their instance may have been replaced, for example, or its version rejected.
+            self._resetter.reset_calls_that_must_leave(self.open_calls)
             self._resetter.reset_dead_connections(self.connections)
 
     def _warn_of_silent_peer(self, connection: Connection) -> None:

@@ -2,7 +2,8 @@
 
 A reset interrupts whatever the connection carries, so it needs one of two firm reasons:
 
-- The instance is *wrong*, as after a failed health check or a rejected version (``why_wrong``).
+- The instance has, for example, failed its health check or had its version rejected
+  (``why_leave``).
 - The connection is dead. If the registry only suspects or removes an instance (``_is_doubted``), it
   may just have lost contact with it, so the connection's packets must be unacknowledged too.
 
@@ -36,10 +37,10 @@ LONG_LIVED_S: Final = 60
 _DEAD: Final = f"its machine has acknowledged nothing for {UNACKNOWLEDGED_S} s"
 
 
-def why_wrong(
+def why_leave(
     connected: Instance, current: Record | None, query: Query, rule: RoutingRule | None
 ) -> str:
-    """Return the reason why a connection's instance is the wrong one, or "".
+    """Return the reason why a connection must leave its instance, or "".
 
     ``connected`` is the instance as it was when the connection was opened. ``current`` is the
     registry's record with the same id, or None if there is none.
@@ -113,8 +114,8 @@ class Resetter:
         self._log_limit = log_limit
         self._arrivals: dict[LiveService, Arrivals] = {}
 
-    def reset_wrong_calls(self, open_calls: Iterable[CallTunnel | Attempt]) -> None:
-        """Reset the tunnels and the long-lived HTTP responses whose instance is wrong."""
+    def reset_calls_that_must_leave(self, open_calls: Iterable[CallTunnel | Attempt]) -> None:
+        """Reset the tunnels and the long-lived HTTP responses that must leave their instance."""
         # Many calls share an instance, so its reason is determined only once. "" means no reset.
         reasons = dict[tuple[LiveService, str, str, int], str]()
         young_since_ns = monotonic_ns() - LONG_LIVED_S * 1e9
@@ -140,7 +141,7 @@ class Resetter:
         if view.is_static:  # Its instances have no tags, and nothing is known about them.
             return ""
         record = view.view.records.get((instance.service, instance.id))
-        why = why_wrong(instance, record, service.query, view.rule)
+        why = why_leave(instance, record, service.query, view.rule)
         return why if why and self._approve_and_log_reset(service, instance, why) else ""
 
     def reset_dead_connections(self, connections: Connections) -> None:
