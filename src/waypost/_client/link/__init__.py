@@ -5,8 +5,9 @@ A failover takes this path:
 
 1. The connection breaks, or ``liveness`` finds that the node hangs, or ``retry`` that its errors
    last, or the node asks its clients to leave.
-2. If the connection is gone, ``failover`` chooses the next address and the delay. If it is still
-   open, ``node_search`` first connects to another node, and the old connection closes afterwards.
+2. If the connection is gone, ``failover`` chooses the next address and the delay, and
+   ``parallel_attempts`` connects. If it is still open, ``node_search`` first connects to another
+   node, and the old connection closes afterwards.
 3. ``open_connection`` verifies the node (``node_tls``), and sends the token. With a JWT, it first
    exchanges that for a token (``login``).
 4. The channel calls ``connected`` on the client's core, which restores the session and the watches.

@@ -13,8 +13,6 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Final, Literal, Protocol
 
-from msgspec.structs import replace
-
 from waypost._base.net.host_names import server_names
 from waypost._base.os.client_thread import CLOSED
 from waypost._base.os.rng import random
@@ -28,10 +26,11 @@ from waypost._client.link.connection import (
     NodeConnection,
     open_connection,
 )
-from waypost._client.link.failover import Attempt, NodeFailover, describe_failures, unreachable
+from waypost._client.link.failover import NodeFailover, describe_failures, unreachable
 from waypost._client.link.login import ReplacedToken, UnreadableJwt
 from waypost._client.link.node_search import NodeSearch, parse_node_addresses
 from waypost._client.link.node_tls import SlowHandshake, WrongRegistry
+from waypost._client.link.parallel_attempts import ParallelAttempts
 from waypost._client.link.registry_silence import SILENCE_S, RegistrySilence
 from waypost._client.link.remembered_members import (
     former_members,
@@ -67,10 +66,6 @@ SPREAD_S: Final = 2.0
 # client does not delay process exit.
 CLOSE_S: Final = 1.0
 
-# While a caller waits, the next address is tried after this time, beside the earlier ones. A node
-# that hangs then cannot use up `SILENCE_S`, and one that is only distant can still win.
-NEXT_ADDRESS_AFTER_S: Final = 0.3
-
 # How long callers wait after a pause, beyond two round trips, if the registry was silent before it.
 # A serverless function is paused before every request, so an outage must not cost it the whole
 # `SILENCE_S` each time.
@@ -78,8 +73,6 @@ OUTAGE_WAIT_S: Final = 0.2
 
 # Whether a wait for a connection raises an error once every address has failed.
 GiveUp = Literal["always", "if_never_connected", "never"]
-
-_AttemptTask = asyncio.Task[NodeConnection | Exception]
 
 
 class ChannelListener(Protocol):
@@ -96,7 +89,7 @@ class Channel:
     """Maintains one connection to a registry between ``open`` and ``close``.
 
     One task runs ``_run``, which alternates between two phases. While the channel is disconnected,
-    ``_connect`` tries the addresses in turn. While it is connected, ``_use_until_lost`` waits
+    ``ParallelAttempts`` tries the addresses. While it is connected, ``_use_until_lost`` waits
     until the connection closes or ``leave`` is called. After ``leave``, it switches to another
     node, or stays and backs off if it finds none.
 
@@ -142,10 +135,16 @@ class Channel:
             self._failover.recall(known, former_members(options.registry))
         self._remembered = set(self._failover.addresses).difference(self._given)
 
-        self._attempts: dict[_AttemptTask, Address] = {}
-
         self._silence = RegistrySilence()
         self._hello_s = SILENCE_S  # That of the latest connection. Until then, any is possible.
+
+        self._attempts = ParallelAttempts(
+            self._failover,
+            self._silence,
+            open_connection=self._open_connection,
+            on_failure=self._note_failed_attempt,
+            extends_last_timeout=self._extends_last_timeout,
+        )
 
         # Moving to another node while connected
         self.node_search = NodeSearch(self._failover, self._open_connection, random)
@@ -323,7 +322,7 @@ class Channel:
     def _set_suspended(self, *, is_suspended: bool) -> None:
         if self._is_suspended != is_suspended:
             self._is_suspended = is_suspended
-            self._drop_attempts()
+            self._attempts.drop()
             self._notify_waiters()
 
     def limit_reconnect_delay(self, delay_ms: int) -> None:
@@ -332,13 +331,7 @@ class Channel:
 
     def _start_over(self) -> None:
         self._failover.start_over()
-        self._drop_attempts()
-
-    def _drop_attempts(self) -> None:
-        for task in self._attempts:
-            task.cancel()
-            task.add_done_callback(_close_unused)
-        self._attempts.clear()
+        self._attempts.drop()
 
     # The background task
 
@@ -356,68 +349,24 @@ class Channel:
             while self._is_suspended:
                 await self._changed.wait()
 
-            try:
-                connection = await self._connect()
-            finally:
-                self._drop_attempts()
+            connection = await self._attempts.connect()
             if connection is not None:
                 await self._use_until_lost(connection)
 
-    async def _connect(self) -> NodeConnection | None:
-        """Return the first connection, or None if all attempts have failed or were dropped."""
-        self._start_attempt()
-
-        while self._attempts:
-            has_untried = self._failover.has_untried(self._attempts.values())
-            await asyncio.wait(
-                self._attempts,
-                timeout=NEXT_ADDRESS_AFTER_S if has_untried else None,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-
-            for task in [task for task in self._attempts if task.done()]:
-                if connection := self._finish_attempt(task):
-                    return connection
-
-            is_slow = bool(self._attempts) and self._silence.is_awaited
-            if is_slow and self._failover.has_untried(self._attempts.values()):
-                self._start_attempt()
-        return None
-
-    def _start_attempt(self) -> None:
-        attempt = self._failover.next(self._attempts.values())
-
+    def _extends_last_timeout(self) -> bool:
         # Once its last address has failed, a new client uses its cache. By default, that attempt
         # must therefore not time out before ``SILENCE_S``. With TLS, it has more time anyway.
         registry = self.identity.registry
         is_plaintext = not (registry and registry.fingerprint)
-        is_last = not self._failover.has_untried([*self._attempts.values(), attempt.address])
-        if self.is_starting and is_last and is_plaintext:
-            attempt = replace(attempt, timeout_factor=2)
+        return self.is_starting and is_plaintext
 
-        task = start_task("attempt", partial(self._make_attempt, attempt))
-        self._attempts[task] = attempt.address
-
-    async def _make_attempt(self, attempt: Attempt) -> NodeConnection | Exception:
-        await asyncio.sleep(attempt.wait_ms / 1000)
-        try:
-            return await self._open_connection(attempt.address, attempt.timeout_factor)
-        except Exception as error:  # noqa: BLE001  (``_finish_attempt`` raises an unexpected one)
-            return error
-
-    def _finish_attempt(self, task: _AttemptTask) -> NodeConnection | None:
-        address = self._attempts.pop(task)
-        result = task.result()
-        if isinstance(result, WaypostError):
-            self._note_failed_attempt(address, result)
-            return None
-        if isinstance(result, Exception):
-            self._failover.failed(address, repr(result))
+    def _note_failed_attempt(self, address: Address, error: Exception) -> None:
+        """Record why an address has failed, and raise the error if it is unexpected."""
+        if not isinstance(error, WaypostError):
+            self._failover.failed(address, repr(error))
             self._notify_waiters()
-            raise result
-        return result
+            raise error
 
-    def _note_failed_attempt(self, address: Address, error: WaypostError) -> None:
         is_busy = isinstance(error, SlowHandshake)
         is_refused = isinstance(error, Unauthenticated | WrongRegistry | CutOff)
         self._failover.failed(address, str(error), is_busy=is_busy, is_refused=is_refused)
@@ -618,8 +567,3 @@ class Channel:
         """Resolve all addresses in advance, so that a failover does not wait for a name server."""
         for address in self._failover.addresses:
             server_names().prefetch(address.host)
-
-
-def _close_unused(task: _AttemptTask) -> None:
-    if not task.cancelled() and isinstance(connection := task.result(), NodeConnection):
-        connection.abort("another attempt has replaced this one")
