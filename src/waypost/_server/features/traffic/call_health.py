@@ -1,8 +1,8 @@
 """Find the services whose calls fail, from the calls that consumers and providers report.
 
 A retry that succeeds is no failure. Each calling identity is judged alone, so that the successes of
-one never hide the failures of another. A service is listed if the calls of any identity fail.
-Only a service that has existed can be listed, because any client can invent a name.
+one never hide the failures of another. The calls of one identity are enough to report a service,
+but only if the service has existed, because any client can invent a name.
 
 Each report leads to a new judgment of its identity:
 

@@ -1,7 +1,7 @@
 """The sums of the traffic in one slot, whose number is its start time divided by ``SLOT_S``.
 
 A report's period may overlap several slots. Each slot then gets a share of its counts, between 0
-and 1. The two sides are kept apart until ``merged_by_version`` combines them.
+and 1. The two sides are kept apart until ``window`` combines them.
 """
 
 from collections.abc import Callable

@@ -63,7 +63,8 @@ class Sums:
         self.requests = 0.0
         self.errors = 0.0
         self.client_errors = 0.0
-        self.overdue = 0.0  # The attempts that have waited `OVERDUE_S`. They are no requests yet.
+        # The attempts that have waited `OVERDUE_S`. They count as requests only when they end.
+        self.overdue = 0.0
         self.redirects = 0.0
 
         # The number of requests that providers have reported. `merge` sets it.

@@ -206,8 +206,8 @@ class _Write(NamedTuple):
 class _Budget(NamedTuple):
     """The key under which the spending of an identity or a tenant is counted.
 
-    The writes that nodes make about its sessions and health checks are counted apart from those of
-    its clients. Otherwise, a check that keeps changing would stop its owner from registering.
+    The writes that nodes make about sessions and health checks are counted apart from those that
+    clients send. Otherwise, a check that keeps changing would stop its owner from registering.
     """
 
     party: str
