@@ -1,9 +1,15 @@
 """Tests for node liveness, and for the single node that expires the sessions of lost nodes."""
 
+import asyncio
+
+import pytest
+
 from tests.support.etcd import abandon_lease
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import EtcdNode, diskless
 from waypost._base.protocol.native.commands import Attach, Outcome, Register
+from waypost._server.engine.etcd.layout import LiveNode
+from waypost._server.engine.etcd.node_leases import NodeLeases
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.model import Instance
@@ -57,6 +63,26 @@ async def test_drain_names_a_node_that_lost_its_lease(settings: EtcdSettings) ->
         drained = await a.node.peers.all_seen("orders", 0, TTL_MS)
 
     assert drained.unreached == ("lost",)
+
+
+async def test_node_that_stops_before_etcd_confirms_its_arrival_is_not_missing(
+    settings: EtcdSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    announce = NodeLeases._announce
+
+    async def announce_without_a_response(leases: NodeLeases, own: LiveNode) -> None:
+        await announce(leases, own)
+        if not own.is_stopping:
+            await asyncio.Event().wait()
+
+    async with diskless(settings, "a") as a:
+        await wait_until(lambda: a.epoch.is_expirer)
+        monkeypatch.setattr(NodeLeases, "_announce", announce_without_a_response)
+        async with diskless(settings, "b"):
+            await wait_until(lambda: a.members == ("a", "b"))
+        await wait_until(lambda: a.members == ("a",))
+
+        assert not a.epoch.missing
 
 
 async def test_session_that_moved_in_time_does_not_expire(settings: EtcdSettings) -> None:

@@ -62,6 +62,7 @@ class NodeLeases:
         self._own = own
         self._clock = clock
         self._lease = 0  # The id of this node's lease, or 0 before the first one is granted.
+        self._is_announced = False  # True once etcd has confirmed the liveness key of that lease.
         self.tasks: list[asyncio.Task[None]] = []
         self.alive = {node: own}  # The nodes that hold a lease, by name.
         self.lost_ns: dict[str, int] = {}  # When each node's liveness key disappeared, by name.
@@ -87,7 +88,7 @@ class NodeLeases:
 
     async def start(self) -> None:
         """Register this node as alive, retrying on errors, and start watching the other nodes."""
-        while not self._lease:
+        while not self._is_announced:
             try:
                 await self._renew()
             except WaypostError as error:
@@ -100,7 +101,7 @@ class NodeLeases:
         await cancel_all(self.tasks)
         if self._lease:
             try:
-                await self._announce(replace(self._own, is_stopping=True), self._lease)
+                await self._announce(replace(self._own, is_stopping=True))
                 await self._client.revoke(self._lease)
             except WaypostError as error:
                 log.info(
@@ -119,17 +120,19 @@ class NodeLeases:
 
     async def _renew(self) -> None:
         """Renew this node's lease, or obtain a new one if it has none or the lease expired."""
-        if self._lease and await self._client.keep_alive(self._lease):
+        if self._is_announced and await self._client.keep_alive(self._lease):
             return
 
         self.guard = None
-        lease = await self._client.grant(LEASE_S)
-        await self._announce(self._own, lease)
-        self._lease = lease
+        self._is_announced = False
+        # The other nodes may see the key before etcd responds, so `stop` must know the lease first.
+        self._lease = await self._client.grant(LEASE_S)
+        await self._announce(self._own)
+        self._is_announced = True
 
-    async def _announce(self, own: LiveNode, lease: int) -> None:
-        value = msgspec.json.encode(own)
-        await self._client.txn([], [rpc.put(self._keys.living(self._node), value, lease=lease)])
+    async def _announce(self, own: LiveNode) -> None:
+        key = self._keys.living(self._node)
+        await self._client.txn([], [rpc.put(key, msgspec.json.encode(own), lease=self._lease)])
 
     async def _follow(self) -> None:
         while True:
