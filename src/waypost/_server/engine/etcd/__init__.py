@@ -10,7 +10,7 @@ its author, and only then does the core count it as committed.
 There is no leader to fail. Each node holds an etcd lease (``node_leases``), and one of them, the
 *expirer*, expires the sessions of lost nodes and writes the snapshots.
 
-``root`` is the etcd prefix of a registry. An *etcd revision* is etcd's counter of all writes, and a
-key's *version* counts the writes to that key. Each entry writes the epoch's ``head`` key once, so
-the version of that key is the position in the log. Version 1 is the empty log.
+``root`` is the etcd prefix of a registry. etcd counts all writes in its revision, and the writes to
+one key in that key's version. Each entry writes the epoch's ``head`` key once, so the version of
+that key is the position in the log. Version 1 is the empty log.
 """

@@ -150,7 +150,7 @@ class LogOpener:
     async def _write_first_keys(self, init: Init, current_kv: rpc.KeyValue) -> None:
         """Create ``init`` and ``head``, and make this epoch the registry's current one, atomically.
 
-        Nothing is written if the log exists, or if the current key has changed since it was read.
+        Nothing is written if the log exists, or if the key ``current`` changed after it was read.
         """
         keys = self._keys
         current = current_key(self.root)

@@ -1,8 +1,7 @@
 """Create and find the registry under an etcd prefix.
 
-A registry exists once its *current key*, ``<root>/current``, does. That key names the registry's
-cluster id and its newest epoch. The first node that starts then creates the epoch's log (see
-``log_setup``).
+A registry exists once the key ``<root>/current`` does. That key names the registry's cluster id and
+its newest epoch. The first node that starts then creates the epoch's log (see ``log_setup``).
 """
 
 import logging
@@ -138,7 +137,7 @@ async def find_epoch(client: EtcdClient, root: str, *, may_create: bool) -> tupl
 
 
 async def read_current(client: EtcdClient, root: str) -> rpc.KeyValue:
-    """Read the current key, which may not exist."""
+    """Read the key ``current``, which may not exist."""
     return await client.get(current_key(root))
 
 
@@ -149,7 +148,7 @@ async def read_initial_version(client: EtcdClient, root: str) -> int:
 
 
 def encode_current(cluster: str, epoch: Epoch) -> bytes:
-    """Encode the value of the current key for an epoch that has a log."""
+    """Encode the value of the key ``current`` for an epoch that has a log."""
     return msgspec.json.encode(Current(FORMAT, cluster, encode_epoch(epoch), has_log=True))
 
 
@@ -158,7 +157,7 @@ def _decode_current(root: str, current_kv: rpc.KeyValue) -> Current:
 
 
 def require_own_prefix(root: str, cluster: str, current_kv: rpc.KeyValue) -> None:
-    """Raise ``Invalid`` if the current key exists and names another cluster."""
+    """Raise ``Invalid`` if the key ``current`` exists and names another cluster."""
     if current_kv.exists and _decode_current(root, current_kv).cluster != cluster:
         raise Invalid(
             f"The etcd prefix {root} is used by another registry. Choose another prefix with "

@@ -5,15 +5,15 @@ There are three signs of a restore:
 1. etcd's cluster id has changed. However, etcd 3.4.16 derives the id from the peer URLs and the
    cluster token, so a restore in place keeps it.
 2. The log is shorter than this node remembers.
-3. etcd's own Raft log has started over, so that its term or its *surplus* has decreased.
+3. etcd's own Raft log has started over, so that its term or its index is too low.
 
-The surplus is etcd's Raft index minus its revision. Each revision takes at least one Raft entry, so
-the surplus normally never decreases. A restore keeps the revision but resets the index. For
-example, index 900 at revision 500 (a surplus of 400) may become index 5 at revision 500.
+Each revision takes at least one Raft entry, so the index minus the revision normally never
+decreases. A restore keeps the revision but resets the index. For example, index 900 at revision 500
+may become index 5 at revision 500.
 
-Nodes record the cluster id, the term and the surplus in the log's ``init`` key, where they become
-part of every backup. The first node that detects a restore overwrites the cluster id there, so that
-all other nodes refuse the log too. An operator can then accept the loss (see ``recovery``).
+Nodes record the cluster id, the term and that difference in the log's ``init`` key, where they
+become part of every backup. The first node that detects a restore overwrites the cluster id there,
+so that all other nodes refuse the log too. An operator can then accept the loss (see ``recovery``).
 """
 
 import contextlib
@@ -78,7 +78,7 @@ async def require_not_restored(
     evidence = ""
     if head.version < version or header.revision < revision:
         evidence = "it lacks changes that this node has seen"
-    elif header.raft_term < init.raft_term or _has_lower_surplus(init, index, header.revision):
+    elif header.raft_term < init.raft_term or _is_index_too_low(init, index, header.revision):
         evidence = "its Raft log has started over"
 
     if not evidence:
@@ -99,8 +99,8 @@ async def require_not_restored(
     raise restore_error(client, evidence)
 
 
-def _has_lower_surplus(init: Init, index: int, revision: int) -> bool:
-    """Return True if the current surplus is below the recorded one, and both are known."""
+def _is_index_too_low(init: Init, index: int, revision: int) -> bool:
+    """Return True if the index exceeds the revision by less than ``init`` has recorded."""
     if index == _UNKNOWN_INDEX or init.raft_surplus is None:
         return False
     return index - revision < init.raft_surplus
@@ -151,8 +151,8 @@ async def _raft_index(client: EtcdClient, revision: int) -> int:
 
 
 async def _with_position(client: EtcdClient, keys: Keys, init: Init, index: int) -> Init:
-    """Return ``init`` with etcd's current term and surplus. ``index`` is the Raft index."""
-    # Read the revision after the index, so that the result never exceeds the real surplus.
+    """Return ``init`` with etcd's current term, and with the Raft index minus the revision."""
+    # Read the revision after the index, so that the recorded difference is never too large.
     header = (await client.snapshot_of([rpc.get(keys.head)])).header
-    surplus = None if index == _UNKNOWN_INDEX else index - header.revision
-    return replace(init, raft_term=header.raft_term, raft_surplus=surplus)
+    difference = None if index == _UNKNOWN_INDEX else index - header.revision
+    return replace(init, raft_term=header.raft_term, raft_surplus=difference)

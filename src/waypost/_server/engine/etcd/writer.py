@@ -1,11 +1,11 @@
 """Appends entries to the etcd log, with one transaction per entry and at most once each.
 
-Every entry has a unique id (a ULID), and every node has an *owner key* in etcd. A transaction
-writes the entry, and stores its ULID in the owner key. It succeeds only if the owner key still has
-the expected creation revision and version. These two conditions have separate purposes:
+Every entry has a unique id (a ULID). A transaction writes the entry, and stores its ULID in the key
+``owner/<node>``. It succeeds only if that key still has the expected creation revision and version.
+These two conditions have separate purposes:
 
 - The version increases with every write. If a response is lost, the transaction can safely be
-  resent, because at most one attempt can succeed. The owner key then shows whether one did.
+  resent, because at most one attempt can succeed. The stored ULID then shows whether one did.
 - The creation revision changes when a new process takes over the node name. That blocks all further
   writes of the previous process.
 
