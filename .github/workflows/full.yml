@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [system, deployment, interop, floors, wine]
+        stage: [system, deployment, interop, etcd, floors, wine]
     runs-on: ubuntu-latest
     timeout-minutes: 180
     container:

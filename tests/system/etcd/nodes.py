@@ -4,6 +4,8 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
+from msgspec.structs import replace
+
 from tests.support.etcd import etcd_epoch
 from tests.support.nodes import LocalServer, server_config
 from waypost._server.cluster.node_config import NodeConfig
@@ -48,6 +50,11 @@ async def running(config: NodeConfig) -> AsyncIterator[EtcdNode]:
     finally:
         if server.is_running:
             await server.stop()
+
+
+def credentials_of(settings: EtcdSettings) -> EtcdSettings:
+    """Return the settings of a node with a disk, which learns the rest from a switch to etcd."""
+    return replace(settings, endpoints=())
 
 
 def diskless(

@@ -9,6 +9,7 @@ from tests.support.etcd import EtcdServer
 from tests.support.waiting import wait_until
 from tests.system.etcd.logs import DelayingClient, LossyClient, open_writer, writer
 from waypost._consensus.core.contract import KIND_BATCH, KIND_SEAL
+from waypost._server.engine.etcd import log
 from waypost._server.engine.etcd.expirer import write_snapshot
 from waypost._server.engine.etcd.layout import BATCH_BYTES_MAX
 from waypost._server.etcd_client import rpc
@@ -64,8 +65,11 @@ async def test_read_overtaken_by_the_watch_is_not_a_restore(
 
 
 async def test_failed_read_does_not_override_a_later_write(
-    settings: EtcdSettings,
+    settings: EtcdSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The periodic requests must neither take the read's place nor change the result.
+    monkeypatch.setattr(log, "FRESH_S", 3_600)
+    monkeypatch.setattr(log, "PROBE_S", 3_600)
     client = DelayingClient(settings)
     async with writer(settings, "a", client) as a:
         client.is_lost = True

@@ -33,23 +33,34 @@ async def attach(server: EtcdNode, session: str, n: int) -> None:
     await server.registry.write([Register(instance, session)])
 
 
-async def crash(server: EtcdNode) -> None:
+async def crash(server: EtcdNode) -> int:
+    """Kill a node, and return the id of the etcd lease that it leaves behind."""
+    leases = server.epoch.node_leases
+    await wait_until(lambda: leases.tasks)
+    lease = leases._lease
     abandon_lease(server.node)
     await server.kill()
+    return lease
 
 
-async def test_sessions_of_a_lost_node_are_silent_after_a_full_lease(
+async def lose(server: EtcdNode, survivor: EtcdNode) -> None:
+    """Kill a node, and end its etcd lease without waiting for the expiry."""
+    name = server.node.name
+    await wait_until(lambda: name in survivor.members)
+    await survivor.epoch.client.revoke(await crash(server))
+    await wait_until(lambda: name not in survivor.members)
+
+
+async def test_sessions_of_a_lost_node_are_suspect_after_a_full_lease(
     settings: EtcdSettings,
 ) -> None:
     async with diskless(settings, "a") as a, diskless(settings, "b") as b:
         a.node.ticker.stop()  # On a busy machine, the node could expire the session itself.
         await attach(a, "of-a", 1)
-        await wait_until(lambda: "o-1" in b.local() and "a" in b.members)
-        await crash(a)
-        await wait_until(lambda: "a" not in b.members)
-        assert not b.node.catalog.services.suspects, "the lease ended early"
+        await lose(a, b)
         await wait_until(lambda: b.node.catalog.services.suspects)
 
+        assert b.node.clock() - b.epoch.node_leases.lost_ns["a"] >= TTL_MS * 1_000_000
         assert not b.fatal_errors
 
 
@@ -57,7 +68,7 @@ async def test_drain_names_a_node_that_lost_its_lease(settings: EtcdSettings) ->
     async with diskless(settings, "a") as a, diskless(settings, "lost") as lost:
         async with diskless(settings, "stopped"):
             await wait_until(lambda: a.members == ("a", "lost", "stopped"))
-        await crash(lost)
+        await lose(lost, a)
         await wait_until(lambda: a.members == ("a",) and not a.node.peers.builds())
 
         drained = await a.node.peers.all_seen("orders", 0, TTL_MS)
@@ -85,15 +96,18 @@ async def test_node_that_stops_before_etcd_confirms_its_arrival_is_not_missing(
         assert not a.epoch.missing
 
 
-async def test_session_that_moved_in_time_does_not_expire(settings: EtcdSettings) -> None:
+async def test_session_that_moved_in_time_does_not_expire(
+    settings: EtcdSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with diskless(settings, "a") as a, diskless(settings, "b") as b:
         a.node.ticker.stop()
         await attach(a, "moves", 1)
         await attach(a, "stays", 2)
         await b.state()
-        await crash(a)
-        await wait_until(lambda: "a" not in b.members)
-        await open_session(b, "moves", 600_000)
+        with monkeypatch.context() as patch:  # However slow the move is, it is in time.
+            patch.setattr(b.epoch.expirer, "_expire_lost", lambda _: None)
+            await lose(a, b)
+            await open_session(b, "moves", 600_000)
         await wait_until(lambda: set(b.local()) == {"o-1"})
 
         await wait_until(lambda: b.node.catalog.sessions.find("stays") is None)

@@ -1,34 +1,30 @@
 """Tests for the log when etcd is killed, paused, unreachable or replaced."""
 
 import asyncio
-import contextlib
 import shutil
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from tests.support.etcd import EtcdServer, start_three
+from tests.support.etcd import USER, EtcdServer, enable_auth
 from tests.support.waiting import wait_until
-from tests.system.etcd.logs import writer
+from tests.system.etcd.logs import Writer, writer
 from tests.system.etcd.nodes import diskless
 from waypost._server.engine.etcd import log
+from waypost._server.etcd_client import client as etcd_client
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.registry.freshness import CUT_OFF_MS
 from waypost.errors import CorruptData, TimedOut, Unavailable
 
 
-@pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[list[EtcdServer]]:
-    with contextlib.ExitStack() as stack:
-        members = start_three(tmp_path)
-        for each in members:
-            stack.callback(each.stop)
-        yield members
-
-
 def _settings(*servers: EtcdServer) -> EtcdSettings:
-    return EtcdSettings(endpoints=tuple(each.endpoint for each in servers), prefix="/test")
+    return replace(servers[0].settings(), endpoints=tuple(server.endpoint for server in servers))
+
+
+def _retry_for(node: Writer, seconds: float) -> None:
+    node.log.writer.write_s = seconds
+    node.client.read_s = seconds
 
 
 async def test_acknowledged_entries_survive_a_crash_of_etcd(
@@ -57,12 +53,15 @@ async def test_acknowledged_entries_survive_a_crash_of_etcd(
 
 
 async def test_writes_and_barriers_fail_without_an_etcd_quorum(
-    cluster: list[EtcdServer],
+    members: list[EtcdServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with writer(_settings(*cluster)) as a:
+    monkeypatch.setattr(log, "RESPONSE_TIMEOUT_S", 60)
+    async with writer(_settings(*members)) as a:
+        a.log.writer.write_s = 60  # A busy machine can cause elections.
         await a.append(b"1", 1)
-        cluster[1].kill()
-        cluster[2].kill()
+        members[1].kill()
+        members[2].kill()
+        _retry_for(a, 0)
         a.log.append(b"2", 2)
         a.log.barrier(3)
         await wait_until(lambda: {2, 3} <= set(a.recorder.refusals))
@@ -75,8 +74,8 @@ async def test_writes_and_barriers_fail_without_an_etcd_quorum(
         assert a.recorder.payloads == [b"1"]
         assert a.recorder.end is None
 
-        cluster[1].start(wait=False)
-        await asyncio.to_thread(cluster[1].wait)
+        await asyncio.to_thread(members[1].start)
+        _retry_for(a, 60)
         await a.append(b"4", 4)
         assert a.recorder.request_ids == [1, 4]
         await wait_until(lambda: a.log.is_writable)  # The watch may be ahead of the response.
@@ -103,15 +102,15 @@ async def test_slow_etcd_is_not_reported_as_lost_quorum(
 
 
 async def test_client_fails_over_from_a_paused_etcd_member(
-    cluster: list[EtcdServer], monkeypatch: pytest.MonkeyPatch
+    members: list[EtcdServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with writer(_settings(*cluster)) as a:
+    async with writer(_settings(*members)) as a:
         # If the paused member was the leader, the attempts during the election time out too. On a
         # busy machine, that can outlast the writer's retries and the log's timeout.
-        a.log.writer.write_s = 60
+        _retry_for(a, 60)
         monkeypatch.setattr(log, "RESPONSE_TIMEOUT_S", 60)
         await a.append(b"1", 1)
-        cluster[0].pause()
+        members[0].pause()
         try:
             for n in range(2, 10):
                 await a.append(b"%d" % n, n)
@@ -120,7 +119,7 @@ async def test_client_fails_over_from_a_paused_etcd_member(
             assert a.recorder.request_ids == list(range(1, 10))
             assert a.recorder.payloads == [b"%d" % n for n in range(1, 10)]
         finally:
-            cluster[0].resume()
+            members[0].resume()
 
 
 async def test_replaced_etcd_is_refused(server: EtcdServer, tmp_path: Path) -> None:
@@ -155,14 +154,17 @@ async def test_restored_etcd_with_another_id_is_refused(server: EtcdServer, tmp_
 
 
 async def test_prefix_of_another_program_is_refused(server: EtcdServer) -> None:
-    server.ctl("put", "/test/current", "some other program's")
+    server.ctl("put", "/waypost/current", "some other program's")
 
     with pytest.raises(CorruptData, match="Choose another prefix"):
         async with writer(_settings(server)):
             pass
 
 
-async def test_error_names_the_unreachable_endpoint(server: EtcdServer) -> None:
+async def test_error_names_the_unreachable_endpoint(
+    server: EtcdServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_client, "READ_S", 0)
     server.kill()
 
     with pytest.raises(TimedOut, match=server.endpoint):
@@ -173,22 +175,15 @@ async def test_error_names_the_unreachable_endpoint(server: EtcdServer) -> None:
 async def test_idle_node_reports_rejected_credentials_until_they_are_restored(
     server: EtcdServer,
 ) -> None:
-    grant = "role grant-permission app --prefix=true readwrite /waypost"
-    for command in (
-        *("user add root:root", "user grant-role root root", "user add app:app", "role add app"),
-        *(grant, "user grant-role app app", "auth enable"),
-    ):
-        server.ctl(*command.split())
-    async with diskless(
-        EtcdSettings(endpoints=(server.endpoint,), user="app", password="app")
-    ) as a:
-        server.ctl("--user=root:root", "user", "revoke-role", "app", "app")
+    enable_auth(server)
+    async with diskless(server.settings()) as a:
+        server.ctl("user", "revoke-role", USER, "waypost")
         await wait_until(
             lambda: any("credentials" in each.message for each in a.node.problems.current())
         )
         assert not a.node.is_ready()[0]
 
-        server.ctl("--user=root:root", "user", "grant-role", "app", "app")
+        server.ctl("user", "grant-role", USER, "waypost")
         await wait_until(lambda: not a.node.problems.current())
         await a.add(1)
         assert a.fatal_errors == []

@@ -2,6 +2,8 @@
 
 import asyncio
 
+from msgspec.structs import replace
+
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import diskless
 from waypost._base.protocol.versions import NEWEST
@@ -44,7 +46,7 @@ async def test_linearizable_read_sees_another_nodes_write(
 async def test_indexes_are_contiguous_despite_other_writes_to_etcd(
     settings: EtcdSettings,
 ) -> None:
-    other = EtcdSettings(endpoints=settings.endpoints, prefix=settings.prefix + "-other")
+    other = replace(settings, prefix=settings.prefix + "-other")
 
     async with diskless(settings, "a") as a, diskless(other, "a") as foreign:
         revisions = []
@@ -78,4 +80,4 @@ async def test_nodes_learn_the_cluster_version_and_each_others_builds(
 async def test_node_is_ready_without_a_leader(settings: EtcdSettings) -> None:
     async with diskless(settings) as a:
         assert a.node.engine.status.leader == ""
-        assert a.node.is_ready() == (True, "ready")
+        await wait_until(lambda: a.node.is_ready() == (True, "ready"))

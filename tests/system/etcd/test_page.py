@@ -17,8 +17,9 @@ KEYS = (ROOT / "design/etcd-keys.md").read_text()
 
 def test_every_documented_option_exists() -> None:
     offered = CliRunner().invoke(serve, ["--help"]).output
+    text = re.sub(r"(?m)^etcdctl .*", "", PAGE)  # `enable_auth` runs these commands.
 
-    for option in set(re.findall(r"--[a-z][a-z-]+", PAGE)) - {"--auto-compaction-retention"}:
+    for option in set(re.findall(r"--[a-z][a-z-]+", text)) - {"--auto-compaction-retention"}:
         assert option in offered, option
 
 

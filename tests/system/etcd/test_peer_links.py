@@ -14,7 +14,7 @@ from tests.support.ports import free_port
 from tests.support.processes import Cli
 from tests.support.secured import administer, allow
 from tests.support.waiting import wait_until
-from tests.system.etcd.nodes import EtcdNode, diskless, running
+from tests.system.etcd.nodes import EtcdNode, credentials_of, diskless, running
 from waypost._base.protocol.health_checks import Check
 from waypost._base.protocol.native import admin_wire
 from waypost._base.protocol.native.commands import Register, encode_part
@@ -173,7 +173,11 @@ async def test_diskless_node_needs_the_secret_of_stopped_members(
     for path in (right, wrong):
         path.write_text(generate_cluster_secret())
     config = NodeConfig(
-        name="a", data_dir=str(tmp_path / "a"), secret_file=str(right), must_be_secured=True
+        name="a",
+        data_dir=str(tmp_path / "a"),
+        secret_file=str(right),
+        must_be_secured=True,
+        etcd=credentials_of(settings),
     )
     where = {"endpoints": settings.endpoints[0], "prefix": settings.prefix, "anyway": "yes"}
     async with running(config) as a:
@@ -195,7 +199,11 @@ async def test_comparison_of_audit_logs_skips_a_diskless_node(
     secret = tmp_path / "secret"
     secret.write_text(generate_cluster_secret())
     config = NodeConfig(
-        name="a", data_dir=str(tmp_path / "a"), secret_file=str(secret), must_be_secured=True
+        name="a",
+        data_dir=str(tmp_path / "a"),
+        secret_file=str(secret),
+        must_be_secured=True,
+        etcd=credentials_of(settings),
     )
     where = {"endpoints": settings.endpoints[0], "prefix": settings.prefix, "anyway": "yes"}
     command = ("audit", "--compare", "--secret-file", str(secret), "--server")

@@ -2,16 +2,11 @@
 
 import asyncio
 import shutil
-import time
 from collections.abc import Iterator
 from contextlib import closing
-from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
-from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from tests.support.certificates import Certificates
 from tests.support.etcd import EtcdServer
@@ -52,35 +47,6 @@ def settings_of(server: EtcdServer, files: Certificates) -> EtcdSettings:
     return EtcdSettings(endpoints=(server.endpoint,), ca=ca, cert=cert, key=key)
 
 
-def issue(files: Certificates, lifetime_s: float) -> None:
-    """Replace the client's certificate and key."""
-    folder = files.directory
-    ca = x509.load_pem_x509_certificate((folder / "ca.crt").read_bytes())
-    signer = serialization.load_pem_private_key((folder / "ca.key").read_bytes(), None)
-    assert isinstance(signer, ec.EllipticCurvePrivateKey)
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
-    certificate = x509.CertificateBuilder(
-        issuer_name=ca.subject,
-        subject_name=x509.Name.from_rfc4514_string("CN=client"),
-        public_key=key.public_key(),
-        serial_number=x509.random_serial_number(),
-        not_valid_before=now - timedelta(minutes=1),
-        not_valid_after=now + timedelta(seconds=lifetime_s),
-    ).sign(signer, hashes.SHA256())
-
-    pem = serialization.Encoding.PEM
-    (folder / "client.crt").write_bytes(certificate.public_bytes(pem))
-    (folder / "client.key").write_bytes(
-        key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-    )
-
-
-async def restart(server: EtcdServer) -> None:
-    """End all connections."""
-    server.kill()
-    await asyncio.to_thread(server.start)
-
-
 async def add_once_connected(node: EtcdNode, number: int) -> None:
     async with asyncio.timeout(30):
         while True:
@@ -92,17 +58,17 @@ async def add_once_connected(node: EtcdNode, number: int) -> None:
                 return
 
 
-async def test_node_writes_after_its_first_certificate_has_expired(
-    secure: EtcdServer, files: Certificates
+async def test_node_writes_once_etcd_accepts_only_its_renewed_certificate(
+    secure: EtcdServer, files: Certificates, tmp_path: Path
 ) -> None:
-    lifetime_s = 8
-    issue(files, lifetime_s)
-    expired_s = time.monotonic() + lifetime_s + 1
+    renewed = Certificates(tmp_path / "renewed")
     async with diskless(settings_of(secure, files)) as node:
         await node.add(1)
-        issue(files, 3600)
-        await asyncio.sleep(expired_s - time.monotonic())  # etcd's clock cannot be advanced.
-        await restart(secure)
+        # With another CA for its clients, etcd rejects the first certificate as if it had expired.
+        for name in ("client.crt", "client.key", "ca.crt"):
+            shutil.copy(renewed.path(name), files.path(name))
+        secure.kill()
+        await asyncio.to_thread(secure.start)
 
         await add_once_connected(node, 2)
 

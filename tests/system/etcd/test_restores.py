@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.etcd import EtcdServer
+from tests.support.etcd import EtcdServer, enable_auth
 from tests.support.waiting import wait_until
-from tests.system.etcd.nodes import diskless, running
+from tests.system.etcd.nodes import credentials_of, diskless, running
 from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._base.protocol.routing.unconfirmed import is_unconfirmed
 from waypost._server.cluster.disaster_recovery import force, plan
@@ -25,10 +25,6 @@ from waypost.errors import CorruptData, Invalid, WaypostError
 from waypost.model import Instance
 
 
-def settings_of(server: EtcdServer) -> EtcdSettings:
-    return EtcdSettings(endpoints=(server.endpoint,))
-
-
 async def accept_loss(settings: EtcdSettings) -> None:
     async with diskless(settings, "once", accept_data_loss=True):
         pass
@@ -37,7 +33,7 @@ async def accept_loss(settings: EtcdSettings) -> None:
 async def test_newly_started_diskless_node_detects_a_restore(
     server: EtcdServer, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    settings, ids = settings_of(server), set[str]()
+    settings, ids = server.settings(), set[str]()
     for turn in range(2):  # The second backup is taken from an etcd that was itself restored.
         async with diskless(settings) as a:
             assert set(a.local()) == ({"o-0"} if turn else set())
@@ -64,7 +60,7 @@ async def test_newly_started_diskless_node_detects_a_restore(
 async def test_backup_that_is_restored_twice_reuses_no_revision(
     server: EtcdServer, tmp_path: Path
 ) -> None:
-    settings = settings_of(server)
+    settings = server.settings()
     async with diskless(settings) as a:
         await a.add(1)
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
@@ -96,7 +92,7 @@ async def test_running_node_acknowledges_no_write_after_an_accepted_loss(
 async def test_instances_are_unconfirmed_after_an_accepted_restore(
     server: EtcdServer, tmp_path: Path
 ) -> None:
-    settings = settings_of(server)
+    settings = server.settings()
     async with diskless(settings) as a:
         await a.registry.register(Instance("orders", "leased", "127.0.0.1", 80), ttl_ms=600_000)
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
@@ -113,10 +109,12 @@ async def test_instances_are_unconfirmed_after_an_accepted_restore(
 async def test_rollback_of_files_stops_running_and_later_nodes(
     server: EtcdServer, tmp_path: Path
 ) -> None:
-    settings = settings_of(server)
+    settings = server.settings()
     async with diskless(settings) as a:
         await a.add(1)
-        shutil.copytree(server.directory, tmp_path / "copy")
+        server.pause()  # A copy of files that are being written could be damaged.
+        shutil.copytree(server.directory, tmp_path / "copy", ignore=shutil.ignore_patterns("*.tmp"))
+        server.resume()
         await a.add(2)
         server.kill()
         shutil.rmtree(server.directory)
@@ -136,15 +134,11 @@ async def test_running_node_logs_in_again_and_names_the_restore(
     server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """After a restore, etcd 3.4.23 blocks a call with an earlier token until its deadline."""
-    server.ctl("user", "add", "root:top")
-    server.ctl("user", "grant-role", "root", "root")
-    async with diskless(settings_of(server)) as a:
+    async with diskless(server.settings()) as a:
         for number in range(30):  # The restored etcd must not reach the token's Raft index.
             await a.add(number)
-    server.ctl("auth", "enable")
-    server.login = ("--user=root:top",)
-    settings = EtcdSettings(endpoints=(server.endpoint,), user="root", password="top")
-    async with diskless(settings) as a:
+    enable_auth(server)
+    async with diskless(server.settings()) as a:
         server.ctl("snapshot", "save", str(tmp_path / "backup"))
         await a.add(30)
         monkeypatch.setattr(etcd_channels, "CALL_S", 0.2)
@@ -155,12 +149,12 @@ async def test_running_node_logs_in_again_and_names_the_restore(
 
 
 async def test_ordinary_restart_of_etcd_is_not_taken_for_a_restore(server: EtcdServer) -> None:
-    async with diskless(settings_of(server)) as a:
+    async with diskless(server.settings()) as a:
         await a.add(1)
         server.kill()
         await wait_until(lambda: "EtcdFailing" in {each.kind for each in a.node.problems.current()})
         await asyncio.to_thread(server.start)
-        async with diskless(settings_of(server), "b") as b:
+        async with diskless(server.settings(), "b") as b:
             await b.add(2)
             await wait_until(lambda: len(a.local()) == 2 and not a.node.problems.current())
 
@@ -192,13 +186,15 @@ async def test_client_that_has_seen_a_later_revision_raises_a_warning(
         await wait_until(
             lambda: [each.subject for each in a.node.problems.current()] == ["rollback"]
         )
-        assert a.node.is_ready()[0]
+        await wait_until(lambda: a.node.is_ready()[0])
 
 
 async def test_member_with_a_disk_refuses_a_restore_and_recovers_the_lost_write(
     server: EtcdServer, tmp_path: Path
 ) -> None:
-    config = NodeConfig(name="a", data_dir=str(tmp_path / "a"))
+    config = NodeConfig(
+        name="a", data_dir=str(tmp_path / "a"), etcd=credentials_of(server.settings())
+    )
     async with running(config) as a:
         await a.registry.admin.cluster(
             ClusterRequest("switch", engine="etcd", settings={"endpoints": server.endpoint})

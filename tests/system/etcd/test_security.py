@@ -8,13 +8,14 @@ from pathlib import Path
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from tests.support.certificates import Certificates
-from tests.support.etcd import EtcdServer
+from tests.support.etcd import ROOT_PASSWORD, USER, EtcdServer, enable_auth
 from tests.support.secured import allow, connection_string_for
 from tests.support.waiting import wait_until
 from tests.system.etcd.logs import writer
-from tests.system.etcd.nodes import diskless, running
+from tests.system.etcd.nodes import credentials_of, diskless, running
 from waypost._base.net.backoff import Backoff
 from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._client.admin import read_status
@@ -75,7 +76,7 @@ async def test_client_without_a_certificate_or_tls_is_rejected(
 
     for settings in (without, plain):
         client = EtcdClient(settings)
-        client.read_s = 0.5
+        client.read_s = 0
         with pytest.raises(TimedOut, match=re.escape(secure.removeprefix("https"))):
             await client.range(rpc.range_request(b"/test/x"))
         client.close()
@@ -139,52 +140,40 @@ def test_invalid_connection_settings_are_rejected() -> None:
 
 @pytest.fixture(scope="module")
 def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EtcdServer]:
-    server = EtcdServer(tmp_path_factory.mktemp("guarded"), "m0", "--auth-token-ttl=2").start()
-    server.ctl("user", "add", "root:top")
-    server.ctl("user", "grant-role", "root", "root")
-    server.ctl("user", "add", "waypost:secret")
-    server.ctl("role", "add", "registry")
-    server.ctl("role", "grant-permission", "registry", "--prefix=true", "readwrite", "/mine/")
-    server.ctl("user", "grant-role", "waypost", "registry")
-    server.ctl("auth", "enable")
+    server = EtcdServer(tmp_path_factory.mktemp("guarded")).start()
+    enable_auth(server)
     yield server
     server.stop()
 
 
-def _user(server: EtcdServer, prefix: str = "/mine", password: str = "secret") -> EtcdSettings:
-    return EtcdSettings(
-        endpoints=(server.endpoint,), prefix=prefix, user="waypost", password=password
-    )
-
-
 async def test_user_needs_access_only_to_the_prefix(guarded: EtcdServer) -> None:
-    async with writer(_user(guarded)) as a, writer(_user(guarded), "b") as b:
+    settings = guarded.settings()
+    async with writer(settings) as a, writer(settings, "b") as b:
         await a.append(b"1", 1)
         await b.recorder.wait_for(1)
 
 
 async def test_write_is_retryable_while_etcd_rejects_the_credentials(guarded: EtcdServer) -> None:
-    async with writer(_user(guarded, "/mine/revoked")) as a:
-        guarded.ctl("--user=root:top", "user", "revoke-role", "waypost", "registry")
+    async with writer(guarded.settings("/waypost/revoked")) as a:
+        guarded.ctl("user", "revoke-role", USER, "waypost")
         try:
             await a.append(b"1", 1)
         finally:
-            guarded.ctl("--user=root:top", "user", "grant-role", "waypost", "registry")
+            guarded.ctl("user", "grant-role", USER, "waypost")
 
         assert isinstance(a.recorder.refusals[1], CutOff)
         assert "rejected the credentials" in str(a.recorder.refusals[1])
 
 
 async def test_client_logs_in_again_after_etcd_restarts(guarded: EtcdServer) -> None:
-    async with writer(_user(guarded, "/mine/again")) as a:
+    async with writer(guarded.settings("/waypost/again")) as a:
         await a.append(b"1", 1)
         guarded.kill()  # etcd keeps its tokens only in memory.
-        guarded.start(wait=False)
+        await asyncio.to_thread(guarded.start)
+        a.log.writer.write_s = 60  # The client may need seconds to connect again.
         await a.append(b"2", 2)
-        while 2 in a.recorder.refusals and b"3" not in a.recorder.payloads:
-            await a.append(b"3", 3)
 
-        assert a.recorder.payloads[-1] in (b"2", b"3")
+        assert a.recorder.request_ids == [1, 2]
         assert a.recorder.end is None
 
 
@@ -196,8 +185,8 @@ def _logins(server: EtcdServer) -> int:
 
 async def test_concurrent_calls_share_one_login(guarded: EtcdServer) -> None:
     before = _logins(guarded)
-    with closing(EtcdClient(_user(guarded))) as client:
-        await asyncio.gather(*(client.range(rpc.range_request(b"/mine/x")) for _ in range(10)))
+    with closing(EtcdClient(guarded.settings())) as client:
+        await asyncio.gather(*(client.range(rpc.range_request(b"/waypost/x")) for _ in range(10)))
 
     assert _logins(guarded) == before + 1
 
@@ -209,8 +198,8 @@ async def test_client_logs_in_again_after_a_timeout(
 
     The test pauses etcd instead, because a restored etcd may reject the token at the deadline.
     """
-    request = rpc.range_request(b"/mine/x")
-    with closing(EtcdClient(_user(guarded))) as client:
+    request = rpc.range_request(b"/waypost/x")
+    with closing(EtcdClient(guarded.settings())) as client:
         await client.range(request)
         before = _logins(guarded)
         with monkeypatch.context() as patch:
@@ -218,7 +207,7 @@ async def test_client_logs_in_again_after_a_timeout(
             guarded.pause()
             try:
                 with pytest.raises(TimedOut):
-                    await client.txn([], [rpc.get(b"/mine/x")])
+                    await client.txn([], [rpc.get(b"/waypost/x")])
             finally:
                 guarded.resume()
 
@@ -229,7 +218,7 @@ async def test_client_logs_in_again_after_a_timeout(
 
 async def test_leader_is_seen_before_the_login(guarded: EtcdServer) -> None:
     """Unlike 3.4.23, etcd 3.7.4 requires a token for the member list (GHSA-q8m4-xhhv-38mg)."""
-    with closing(EtcdClient(_user(guarded))) as client:
+    with closing(EtcdClient(guarded.settings())) as client:
         assert await client.has_leader()
 
 
@@ -237,8 +226,8 @@ async def test_rejected_logins_back_off(
     guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(etcd_client, "LOGIN", Backoff(base_ms=0, cap_ms=0, min_ms=600_000))
-    before, request = _logins(guarded), rpc.range_request(b"/mine/x")
-    with closing(EtcdClient(_user(guarded, password="guess"))) as client:
+    before, request = _logins(guarded), rpc.range_request(b"/waypost/x")
+    with closing(EtcdClient(replace(guarded.settings(), password="guess"))) as client:
         with pytest.raises(Invalid, match="authentication failed"):
             await client.range(request)
         with pytest.raises(TimeoutError):
@@ -252,17 +241,17 @@ async def test_rejected_logins_back_off(
 async def test_timeout_grows_until_a_slow_etcd_can_respond(
     guarded: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(etcd_channels, "CALL_S", 0.005)  # A login takes ten times as long.
-    with closing(EtcdClient(_user(guarded))) as client:
+    monkeypatch.setattr(etcd_channels, "CALL_S", 0.000_1)  # No login is that fast.
+    with closing(EtcdClient(guarded.settings())) as client:
         client.read_s = 60
 
-        assert not (await client.range(rpc.range_request(b"/mine/x"))).kvs
+        assert not (await client.range(rpc.range_request(b"/waypost/x"))).kvs
 
 
 async def test_wrong_credentials_and_permissions_are_reported(guarded: EtcdServer) -> None:
-    wrong = _user(guarded, password="guess")
-    elsewhere = _user(guarded, prefix="/other")
-    anonymous = EtcdSettings(endpoints=(guarded.endpoint,), prefix="/mine")
+    wrong = replace(guarded.settings(), password="guess")
+    elsewhere = guarded.settings("/other")
+    anonymous = EtcdSettings(endpoints=(guarded.endpoint,), prefix="/waypost")
 
     for settings, why in (
         (wrong, "authentication failed"),
@@ -275,8 +264,8 @@ async def test_wrong_credentials_and_permissions_are_reported(guarded: EtcdServe
 
 
 async def test_preflight_lists_every_failed_check(guarded: EtcdServer) -> None:
-    client = EtcdClient(_user(guarded))
-    allowed = await preflight(client, "/mine")
+    client = EtcdClient(guarded.settings())
+    allowed = await preflight(client, "/waypost")
     elsewhere = await preflight(client, "/other")
     client.close()
 
@@ -287,16 +276,16 @@ async def test_preflight_lists_every_failed_check(guarded: EtcdServer) -> None:
 
 
 async def test_preflight_compares_the_state_with_the_quota(guarded: EtcdServer) -> None:
-    root = EtcdSettings(endpoints=(guarded.endpoint,), user="root", password="top")
+    root = EtcdSettings(endpoints=(guarded.endpoint,), user="root", password=ROOT_PASSWORD)
     with closing(EtcdClient(root)) as client:
-        (finding,) = await preflight(client, "/mine", state_bytes=1 << 30)
+        (finding,) = await preflight(client, "/waypost", state_bytes=1 << 30)
 
     assert "exceeds the default quota" in finding
 
 
 async def test_preflight_reports_a_wrong_password_once(guarded: EtcdServer) -> None:
-    with closing(EtcdClient(_user(guarded, password="guess"))) as client:
-        (finding,) = await preflight(client, "/mine")
+    with closing(EtcdClient(replace(guarded.settings(), password="guess"))) as client:
+        (finding,) = await preflight(client, "/waypost")
 
     assert "authentication failed" in finding
 
@@ -308,15 +297,15 @@ async def test_registry_runs_without_the_calls_that_only_root_may_make(
     for method in "STATUS", "ALARM":
         monkeypatch.setattr(rpc, method, "/etcdserverpb.Auth/UserList")
 
-    first = _user(guarded, prefix="/mine/first")
+    first = guarded.settings("/waypost/first")
     with closing(EtcdClient(first)) as client:
         await create_registry(client, first.prefix)
     async with diskless(first) as node:
         await node.add(1)
 
-    access = EtcdSettings(endpoints=(), user="waypost", password="secret")
+    access = credentials_of(guarded.settings())
     async with running(NodeConfig(name="a", data_dir=str(tmp_path), etcd=access)) as node:
-        settings = {"endpoints": guarded.endpoint, "prefix": "/mine/switched"}
+        settings = {"endpoints": guarded.endpoint, "prefix": "/waypost/switched"}
         request = ClusterRequest("switch", engine="etcd", settings=settings)
         assert (await node.registry.admin.cluster(request)).engine == "etcd"
         await node.add(1)

@@ -11,7 +11,7 @@ from waypost._server.pki.cluster_secret import generate_cluster_secret
 
 
 def test_instance_registered_at_one_process_resolves_at_the_others(etcd: EtcdServer) -> None:
-    options = "--etcd", etcd.endpoint, "--etcd-prefix", "/serve"
+    options = etcd.node_options("/waypost/serve")
     with NodeProcess(*options, name="a") as a, NodeProcess(*options, name="b") as b:
         assert (a.ready["engine"], a.ready["durable"], a.ready["data_dir"]) == ("etcd", True, "")
         assert a.ready["cluster"] == b.ready["cluster"]
@@ -30,14 +30,14 @@ def test_node_with_a_secret_starts_only_after_cluster_init(
 ) -> None:
     cli, secret = Cli(tmp_path), tmp_path / "secret"
     secret.write_text(generate_cluster_secret())
-    where = "--etcd", etcd.endpoint, "--etcd-prefix", "/init"
+    where = etcd.node_options("/waypost/init")
     options = "--name", "a", "--secret-file", str(secret), *where
 
     refused = cli.spawn("serve", *FREE_PORTS, *options)
     assert refused.code == 64
     assert "waypost cluster init" in refused.err
 
-    assert cli.run("cluster", "init", *where).json == {"prefix": "/init", "created": True}
+    assert cli.run("cluster", "init", *where).json == {"prefix": "/waypost/init", "created": True}
     with NodeProcess(*options) as node:
         cluster_id = node.ready["cluster"]
     assert "already exists" in cli.show("cluster", "init", *where).out

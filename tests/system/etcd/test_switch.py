@@ -10,13 +10,14 @@ import pytest
 from tests.support.clusters import Cluster
 from tests.support.etcd import EtcdServer, etcd_epoch
 from tests.support.nodes import LocalServer
-from tests.support.ports import free_ports
+from tests.support.ports import free_port, free_ports
 from tests.support.waiting import wait_until
-from tests.system.etcd.nodes import diskless
+from tests.system.etcd.nodes import credentials_of, diskless
 from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._base.protocol.native.commands import Register, encode_part
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.engine.etcd.registry_setup import create_registry
+from waypost._server.etcd_client import client as etcd_client
 from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.transport import peer_frames
@@ -30,8 +31,8 @@ def engine() -> str:
 
 
 @pytest.fixture
-async def cluster(tmp_path: Path, engine: str) -> AsyncIterator[Cluster]:
-    async with Cluster(tmp_path, engine=engine) as cluster:
+async def cluster(tmp_path: Path, engine: str, settings: EtcdSettings) -> AsyncIterator[Cluster]:
+    async with Cluster(tmp_path, engine=engine, etcd=credentials_of(settings)) as cluster:
         await cluster.start()
         yield cluster
 
@@ -302,11 +303,14 @@ async def test_cluster_recovers_from_its_copies_after_losing_etcd(
     await assert_all_have(cluster, "before", "after")
 
 
-async def test_switch_to_an_unreachable_etcd_changes_nothing(cluster: Cluster) -> None:
+async def test_switch_to_an_unreachable_etcd_changes_nothing(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_client, "READ_S", 0)
     name = await follower_of(cluster)
     follower = cluster.up[name]
     with pytest.raises(Invalid, match=r"Node [abc] cannot use etcd\. The status check failed"):
-        await switch(follower, "etcd", EtcdSettings(endpoints=("http://127.0.0.1:1",)))
+        await switch(follower, "etcd", EtcdSettings(endpoints=(f"http://127.0.0.1:{free_port()}",)))
     with pytest.raises(Invalid, match="No etcd endpoint"):
         await switch(follower, "etcd", EtcdSettings(endpoints=()))
 

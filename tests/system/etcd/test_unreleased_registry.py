@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from pathlib import Path
 
+from tests.support.etcd import EtcdServer
 from tests.support.processes import FREE_PORTS, Cli
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
@@ -11,11 +12,11 @@ from waypost._server.etcd_client.settings import EtcdSettings
 
 
 async def test_unreleased_registry_is_left_unchanged(
-    settings: EtcdSettings, tmp_path: Path
+    etcd: EtcdServer, settings: EtcdSettings, tmp_path: Path
 ) -> None:
     prefix = settings.prefix.encode()
     everything = [rpc.get(prefix + b"/", prefix + b"0")]
-    options = ["--etcd", settings.endpoints[0], "--etcd-prefix", settings.prefix]
+    options = etcd.node_options(settings.prefix)
     with contextlib.closing(EtcdClient(settings)) as client:
         current = b'{"format":1,"cluster":"e104e3087dd8123a","epoch":""}'
         await client.txn([], [rpc.put(prefix + b"/current", current)])
