@@ -108,3 +108,17 @@ async def test_calls_fail_at_once_after_an_expired_wait_until_one_succeeds(
                 ):
                     await call("POST", URL)
                 assert reports[0].gave_up.startswith(reason)
+
+
+async def test_balancers_that_share_a_route_keep_their_own_settings() -> None:
+    async with replicas("ok") as servers:
+        address = f"static:orders=127.0.0.1:{servers.ports[0]}"
+        async with (
+            caller("httpx async", waypost.Balancer(address, max_attempts=1)) as call_once,
+            caller("httpx async", waypost.Balancer(address, max_attempts=2)) as call_twice,
+        ):
+            with waypost.explain() as reports:
+                for call in call_once, call_twice, call_once:
+                    await call("GET", URL)
+
+    assert [report.settings["max_attempts"] for report in reports] == [1, 2, 1]
