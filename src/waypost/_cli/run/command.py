@@ -21,9 +21,9 @@ import click
 from msgspec.structs import replace
 
 from waypost._apps.file.options import OptionValues, for_program_in_file, value_of
+from waypost._apps.run.launch import prepare_launch, variables_from_file, variables_from_options
+from waypost._apps.run.process import Invocation, run_program
 from waypost._cli.options import GroupedCommand, address_option, json_option, namespace_option
-from waypost._cli.run.launch import prepare_launch, variables_from_file, variables_from_options
-from waypost._cli.run.process import Invocation, run_program
 from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
 from waypost.errors import Invalid
 lazy from waypost._apps.file import environments
@@ -31,11 +31,11 @@ lazy from waypost._apps.file.files import read_program
 lazy from waypost._apps.file.local_programs import LocalProgram, on_this_machine, port_in_table
 lazy from waypost._apps.file.program_checks import value_as_code
 lazy from waypost._apps.file.programs import FileProgram
+lazy from waypost._apps.run.one_off import Surroundings, is_offered_by_replica, run_one_off
 lazy from waypost._apps.run.runs import Recorder
 lazy from waypost._apps.run.standing import may_start
 lazy from waypost._apps.run.supervisor import check_in_child
 lazy from waypost._base.net.free_ports import free_ports
-lazy from waypost._cli.run.one_off import Surroundings, is_offered_by_replica, run_one_off
 lazy from waypost._client.settings.namespace import chosen_namespace
 
 

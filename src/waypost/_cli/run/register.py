@@ -12,8 +12,8 @@ from waypost._cli.options import address_option, is_given, json_option, namespac
 from waypost._cli.run_options import program_options, validated_flags
 from waypost._client.lifecycle.settings import InstanceSettings, given, read_variables
 lazy from waypost._apps.client_log import log_warnings
+lazy from waypost._apps.run.provider import RegisterCommand
 lazy from waypost._cli.client_commands import run
-lazy from waypost._cli.run.provider import RegisterCommand
 lazy from waypost._client.lifecycle.sockets import open_ready_port
 
 

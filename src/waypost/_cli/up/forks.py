@@ -33,7 +33,7 @@ SHARED_MODULES: Final = (
     "waypost._apps.run.child",
     "waypost._cli.run.command",
     "waypost._apps.run.mtls",
-    "waypost._cli.run.provider",
+    "waypost._apps.run.provider",
     "waypost._apps.run.runs",
     "waypost._client.consumer.certificate",
     "waypost._apps.proxy.server",

@@ -21,7 +21,7 @@ from waypost._apps.file.local_programs import LocalProgram, on_this_machine
 from waypost._apps.file.program_checks import ambiguous_word, value_as_code
 from waypost._apps.file.programs import Shipped
 from waypost._apps.file.shell_scripts import expanded_command
-from waypost._cli.run.launch import prepare_launch, variables_from_file
+from waypost._apps.run.launch import prepare_launch, variables_from_file
 from waypost.errors import Invalid
 
 pytestmark = [

@@ -29,15 +29,15 @@ lazy import asyncio
 lazy from concurrent.futures import Future
 
 from waypost._apps.file.options import for_program_in_file, value_of
-from waypost._apps.run.supervisor import check_in_child, die_of, fork_supervisor
-from waypost._cli.options import is_given
-from waypost._cli.proxy import access_log_variables, serving
-from waypost._cli.run.launch import (
+from waypost._apps.run.launch import (
     Launch,
     prepare_launch,
     variables_from_file,
     variables_from_options,
 )
+from waypost._apps.run.supervisor import check_in_child, die_of, fork_supervisor
+from waypost._cli.options import is_given
+from waypost._cli.proxy import access_log_variables, serving
 from waypost._cli.run.register import settings_of
 from waypost._client.lifecycle import channel
 from waypost._client.lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
@@ -60,10 +60,10 @@ lazy from waypost._apps.run.child import (
 lazy from waypost._apps.run.dependencies import wait_for_services
 lazy from waypost._apps.run.mtls import ProtectedServer
 lazy from waypost._apps.run.program_server import ProgramServer
+lazy from waypost._apps.run.provider import RunCommand
 lazy from waypost._apps.run.runs import Recorder, seconds_until_next_run
 lazy from waypost._apps.run.standing import StandingGuard, lost_paths, send_failed_start
 lazy from waypost._base.protocol.native.standing import FailedStart
-lazy from waypost._cli.run.provider import RunCommand
 lazy from waypost._client.lifecycle.claim import Claim
 
 # The ended program, the error that kept it from starting, or an exit code to use instead.
