@@ -1,14 +1,14 @@
-"""The ``waypost proxy`` command, and the parts that it shares with ``waypost run --upstream``."""
+"""The ``waypost proxy`` command."""
 
 import os
-from collections.abc import Generator, Mapping, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any
 lazy import asyncio
 
 import click
 
 from waypost._apps.proxy.outbound.upstreams import LOOPBACK, Upstream, open_fixed
+from waypost._apps.proxy.serving import access_log_variables, announcement, serving
 from waypost._base.os.terminal import warn
 from waypost._cli.options import (
     address_option,
@@ -18,19 +18,11 @@ from waypost._cli.options import (
 )
 from waypost._cli.run_options import program_options
 from waypost._client.settings.extras import require_proxy
-from waypost._client.settings.variables import (
-    ACCESS_LOG_VARIABLE,
-    NAMESPACE_VARIABLE,
-    NO_NAMESPACE,
-)
 lazy from waypost._apps.client_log import log_events, log_warnings
 lazy from waypost._apps.proxy.server import Proxy
 lazy from waypost._base.os import signals
 lazy from waypost._base.os.systemd import notify_systemd
 lazy from waypost._cli.output import print_event
-lazy from waypost._client.calls import access_log
-lazy from waypost._client.calls.balancer import Balancer
-lazy from waypost._client.calls.router import close_shared_clients
 lazy from waypost._client.settings.options import connect_options
 
 
@@ -81,7 +73,7 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
         await asyncio.wrap_future(server.ended)
 
     require_proxy()
-    os.environ |= access_log_variables(options)
+    os.environ |= access_log_variables(options, is_json=is_json_chosen())
     log_warnings()
     log_events()
 
@@ -92,36 +84,3 @@ def proxy(upstream: tuple[str, ...], host: str, name: str, **options: Any) -> No
     listeners = [open_fixed(text, host or LOOPBACK) for text in upstream]
     with serving(listeners, name, options) as server:
         asyncio.run(wait_for_stop(server, listeners))
-
-
-def access_log_variables(options: Mapping[str, Any]) -> dict[str, str]:
-    """Return the variables with which a process writes the access log, if it is wanted."""
-    form = "json" if is_json_chosen() else "text"
-    return {ACCESS_LOG_VARIABLE: form} if options.get("access_log") else {}
-
-
-def announcement(upstream: Upstream) -> str:
-    unit = "request" if upstream.is_http else "connection"
-    exception = ", or per call for gRPC" if upstream.detects_http2 else ""
-    return f"Forwarding {upstream.address} to {upstream.host}, balanced per {unit}{exception}."
-
-
-@contextmanager
-def serving(
-    upstreams: Sequence[Upstream], name: str, options: Mapping[str, Any]
-) -> Generator[Proxy]:
-    """Run the proxy with the options of the current command, as the caller ``name``."""
-    # The proxy's client reads these variables, like that of a Python program.
-    os.environ["WAYPOST_SERVICE"] = name
-    if options["namespace"] is not None:
-        os.environ[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
-
-    balancer = Balancer(options["server"], near=options.get("zone") or None)
-    allowed_hosts = options.get("allow_host", ())
-    try:
-        with Proxy(upstreams, balancer, allowed_hosts, options.get("upstream_ca")) as server:
-            yield server
-    finally:
-        # Send the last traffic report now, because a signal may end this process next.
-        close_shared_clients()
-        access_log.flush()

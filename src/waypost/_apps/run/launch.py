@@ -11,13 +11,12 @@ the options (``variables_from_options``), from the program's table in ``--file``
 
 import os
 import socket
+import sys
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
-
-import click
+from typing import Final, NamedTuple
 
 from waypost._apps.file.private_ports import take_proxy_ports
 from waypost._apps.file.upstreams import refuse_leaving_namespace
@@ -28,12 +27,12 @@ from waypost._apps.proxy.outbound.upstreams import (
     open_in_pair,
     open_in_variable,
 )
+from waypost._apps.proxy.serving import announcement
+from waypost._apps.run.invocation import Invocation
 from waypost._base.connection_files import ADDRESS_VARIABLE, in_private_file
 from waypost._base.os.files import create_directory
-from waypost._base.os.terminal import warn
+from waypost._base.os.terminal import visible, warn
 from waypost._base.protocol.access.connection_string import may_have_token
-from waypost._cli.options import is_given
-from waypost._cli.proxy import announcement
 from waypost._client.lifecycle.channel import CHANNEL_VARIABLE
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import (
@@ -70,16 +69,17 @@ class Launch(NamedTuple):
         return [listener for upstream in self.upstreams for listener in upstream.sockets]
 
 
-def variables_from_options(options: Mapping[str, Any]) -> dict[str, str]:
+def variables_from_options(invocation: Invocation) -> dict[str, str]:
     """Return the variables that instrument a program, and pass the options on to its clients."""
+    options = invocation.options
     env = {variable: options[key] for key, variable in _VARIABLES.items() if key in options}
 
     # Pass on only --namespace. The program reads the other sources of a namespace by itself.
-    if options["namespace"] is not None:
-        env[NAMESPACE_VARIABLE] = options["namespace"] or NO_NAMESPACE
+    if invocation.namespace is not None:
+        env[NAMESPACE_VARIABLE] = invocation.namespace or NO_NAMESPACE
     # Do not pass on the default server, which would take precedence over the program's .env file.
-    if is_given("server"):
-        env[ADDRESS_VARIABLE] = _without_secret(options["server"].strip())
+    if invocation.is_server_given:
+        env[ADDRESS_VARIABLE] = _without_secret(invocation.server.strip())
     if "no_patch" in options:
         env[NO_PATCH_VARIABLE] = ",".join(options["no_patch"])
 
@@ -116,8 +116,7 @@ def variables_from_file(program: LocalProgram) -> dict[str, str]:
         create_directory(program.file.parent / path, 0o777)
 
     for key, address in program.outside.items():
-        with suppress(OSError):
-            click.echo(f"{key} leads to {address.host}, outside Waypost.", err=True)
+        _say(f"{key} leads to {address.host}, outside Waypost.")
     return env | program.upstreams
 
 
@@ -180,12 +179,6 @@ def _open_upstreams(
     upstreams: list[Upstream] = []
     local_addresses: dict[str, str] = {}
     for text, port_variable in _pair_hosts_with_ports(arguments, environment):
-        if "=" in text:
-            raise click.UsageError(
-                "--upstream takes only the name of a variable. Set the variable before the "
-                "command, as in 'URL=http://orders.waypost waypost run --upstream URL -- CMD'."
-            )
-
         if ":" in text:
             upstreams.append(open_fixed(text))
         elif port_variable is not None:
@@ -199,8 +192,7 @@ def _open_upstreams(
             upstreams += opened
 
     for upstream in upstreams:
-        with suppress(OSError):
-            click.echo(announcement(upstream), err=True)
+        _say(announcement(upstream))
         if upstream.warning:
             warn(upstream.warning)
     return upstreams, local_addresses
@@ -222,3 +214,10 @@ def _pair_hosts_with_ports(
         is_followed_by_port = bool(remaining) and environment.get(remaining[0], "").isdecimal()
         port_variable = remaining.popleft() if is_variable and is_followed_by_port else None
         yield text, port_variable
+
+
+def _say(line: str) -> None:
+    """Print a line on stderr, because the program owns stdout. A closed pipe is not an error."""
+    with suppress(OSError):
+        sys.stderr.write(f"{visible(line)}\n")
+        sys.stderr.flush()

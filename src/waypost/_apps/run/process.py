@@ -7,11 +7,11 @@ Any time before a child's start prolongs every restart, so the child starts firs
 
 1. ``_fork`` starts the program, before the client is imported and before any thread exists. It
    returns ``attach``, an async function that later connects the event loop to the child.
-2. ``_start_registered`` or ``_start_unregistered`` creates the *follower*. This coroutine calls
-   ``attach``, forwards signals to the program, and returns when the program has ended. It also
-   starts the guard that stops a deployed program that a later deploy has superseded.
-3. ``_run_event_loop`` runs the follower.
-4. ``_end_like_program`` turns the follower's result into the exit of this process.
+2. ``_start_registered`` or ``_start_unregistered`` returns a coroutine that calls ``attach``,
+   forwards signals to the program, and returns when the program has ended. It also starts the
+   guard that stops a deployed program that a later deploy has superseded.
+3. ``_run_event_loop`` runs that coroutine.
+4. ``_end_like_program`` turns its result into the exit of this process.
 
 The imports for the later steps are therefore lazy, and are first used after the call of ``_fork``.
 """
@@ -20,15 +20,17 @@ import os
 import signal
 import socket
 import sys
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 lazy import asyncio
 lazy from concurrent.futures import Future
 
 from waypost._apps.file.options import for_program_in_file, value_of
+from waypost._apps.proxy.serving import access_log_variables, serving
+from waypost._apps.run.invocation import Invocation, settings_of
 from waypost._apps.run.launch import (
     Launch,
     prepare_launch,
@@ -36,17 +38,15 @@ from waypost._apps.run.launch import (
     variables_from_options,
 )
 from waypost._apps.run.supervisor import check_in_child, die_of, fork_supervisor
-from waypost._cli.options import is_given
-from waypost._cli.proxy import access_log_variables, serving
-from waypost._cli.run.register import settings_of
 from waypost._client.lifecycle import channel
 from waypost._client.lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
 from waypost._client.lifecycle.sockets import open_ready_port
 from waypost._client.settings.extras import require_proxy
 from waypost._client.settings.variables import READY_PORT_VARIABLE
+from waypost.errors import Invalid
 from waypost.integrations._instrument.program import RUN_VARIABLE
 lazy from waypost._apps.client_log import log_events, log_warnings
-lazy from waypost._apps.file.local_programs import LocalProgram, port_in_table
+lazy from waypost._apps.file.local_programs import port_in_table
 lazy from waypost._apps.file.schedules import AWAITED_VARIABLE
 lazy from waypost._apps.run.child import (
     DESCENDANTS_S,
@@ -60,53 +60,40 @@ lazy from waypost._apps.run.child import (
 lazy from waypost._apps.run.dependencies import wait_for_services
 lazy from waypost._apps.run.mtls import ProtectedServer
 lazy from waypost._apps.run.program_server import ProgramServer
-lazy from waypost._apps.run.provider import RunCommand
+lazy from waypost._apps.run.provider import ProgramProvider
 lazy from waypost._apps.run.runs import Recorder, seconds_until_next_run
 lazy from waypost._apps.run.standing import StandingGuard, lost_paths, send_failed_start
 lazy from waypost._base.protocol.native.standing import FailedStart
 lazy from waypost._client.lifecycle.claim import Claim
+lazy from waypost._client.lifecycle.server import Events
 
 # The ended program, the error that kept it from starting, or an exit code to use instead.
 type _Outcome = Program | OSError | int
 # Forwards signals to a program, and returns when the program has ended.
-type _Follower = Coroutine[Any, Any, _Outcome]
-# A NamedTuple evaluates its annotations, which would import all the code for --file.
-type _FileEntry = LocalProgram
+type _UntilExit = Coroutine[Any, Any, _Outcome]
 
 
-class Invocation(NamedTuple):
-    """The program that ``waypost run`` was asked to run, and its settings."""
+def run_program(invocation: Invocation, make_printer: Callable[[], Events]) -> int:
+    """Run a program to its end, and return its exit code.
 
-    service: str | None  # The name to register, or None if the program only calls services.
-    command: Sequence[str]
-
-    # The program's options, with the values of `--server` and `--namespace`.
-    options: Mapping[str, Any]
-
-    stop_signal: int  # The number of `--stop-signal`, or 0 if the option is not set.
-
-    # The entry of `--file` that describes the program, or None without that option.
-    file_entry: _FileEntry | None = None
-
-    # The file in which a deploy accepts the program's version, or None for a run by hand.
-    confirmation: Path | None = None
-
-    @property
-    def is_deployed(self) -> bool:
-        return self.confirmation is not None
-
-
-def run_program(invocation: Invocation) -> int:
-    """Run a program to its end, and return its exit code."""
+    ``make_printer`` returns the object that shows the instance's events. It is called after the
+    program's start, which its imports would delay.
+    """
     service = invocation.service
     file_entry = invocation.file_entry
     options = invocation.options
 
-    if invocation.is_deployed and not _await_dependencies(options["server"]):
+    if sys.platform == "win32" and options.get("stop_signal") not in (None, "TERM"):
+        raise Invalid(
+            "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
+            "--stop-signal."
+        )
+    if invocation.is_deployed and not _await_dependencies(invocation.server):
         return 0
 
-    os.environ |= access_log_variables(options)  # This covers the proxy and the program.
-    variables = variables_from_options(options)
+    # The access log covers the proxy and the program.
+    os.environ |= access_log_variables(options, is_json=invocation.is_json)
+    variables = variables_from_options(invocation)
 
     needs_parent = file_entry is not None or service is not None or "upstream" in options
     if not needs_parent:
@@ -114,7 +101,7 @@ def run_program(invocation: Invocation) -> int:
 
     if file_entry is not None:
         variables |= variables_from_file(file_entry)
-    settings = None if service is None else settings_of(service, options)
+    settings = None if service is None else settings_of(service, invocation)
     if "mtls" in options:
         require_proxy()
     launch = prepare_launch(
@@ -122,11 +109,11 @@ def run_program(invocation: Invocation) -> int:
     )
 
     if settings is None:
-        follower = _start_unregistered(invocation, launch)
+        until_exit = _start_unregistered(invocation, launch)
     else:
-        follower = _start_registered(invocation, launch, settings)
+        until_exit = _start_registered(invocation, launch, settings, make_printer)
 
-    outcome = _run_event_loop(invocation, launch, follower)
+    outcome = _run_event_loop(invocation, launch, until_exit)
     return _end_like_program(outcome, launch)
 
 
@@ -160,7 +147,7 @@ def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int
 # Starting the program as a child
 
 
-def _start_unregistered(invocation: Invocation, launch: Launch) -> _Follower:
+def _start_unregistered(invocation: Invocation, launch: Launch) -> _UntilExit:
     """Start a program that is not an instance. The runs of a file's worker or job are recorded."""
     attach = _fork(invocation, launch, launch.upstream_sockets)
 
@@ -181,8 +168,11 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> _Follower:
 
 
 def _start_registered(
-    invocation: Invocation, launch: Launch, settings: InstanceSettings
-) -> _Follower:
+    invocation: Invocation,
+    launch: Launch,
+    settings: InstanceSettings,
+    make_printer: Callable[[], Events],
+) -> _UntilExit:
     """Start a program, which the returned coroutine keeps registered."""
     if invocation.options.get("load_from"):
         # The program is a model server. Its streamed responses end by themselves, so give them the
@@ -212,20 +202,24 @@ def _start_registered(
         server.claim = Claim(guard.note_original)
 
     watch = unguarded if guard is None else guard.watch_under_systemd
-    command = RunCommand(
-        server, ready_socket, invocation.stop_signal, is_deployed=invocation.is_deployed
+    provider = ProgramProvider(
+        server,
+        ready_socket,
+        make_printer(),
+        invocation.stop_signal,
+        is_deployed=invocation.is_deployed,
     )
 
     async def follow() -> _Outcome:
-        outcome: _Outcome = await command.run(attach, watch)
-        if invocation.confirmation is None or not command.has_failed_to_start:
+        outcome: _Outcome = await provider.run(attach, watch)
+        if invocation.confirmation is None or not provider.has_failed_to_start:
             return outcome
 
         if isinstance(outcome, OSError):
             outcome = report_failed_start(launch.command[0], outcome, launch.env, launch.directory)
         exit_code = outcome if isinstance(outcome, int) else outcome.exit_code
         failure = FailedStart(settings.get("id"), exit_code)
-        await send_failed_start(invocation.confirmation, invocation.options["server"], failure)
+        await send_failed_start(invocation.confirmation, invocation.server, failure)
         return outcome
 
     return follow()
@@ -282,14 +276,14 @@ def _server_of(
             is_in_file=file_entry is not None,
         )
 
-    if file_entry is not None and not is_given("port"):
+    if file_entry is not None and "port" not in invocation.flags:
         # The server's error messages name the setting that has chosen the port.
         server.port_source = "port" if port_in_table(file_entry, os.environ) else "$PORT"
     return server
 
 
 def _guard_of(invocation: Invocation) -> StandingGuard | None:
-    """Return the guard, which the follower starts once the program is running.
+    """Return the guard, which starts once the program is running.
 
     The guard of a deployed service or worker polls the registry, and stops the program if a later
     deploy forbids it to run. A job or a program that was started by hand has no guard.
@@ -300,21 +294,20 @@ def _guard_of(invocation: Invocation) -> StandingGuard | None:
 
     paths = *file_entry.table.volumes, *file_entry.table.temporary
     find_lost = partial(lost_paths, file_entry.file.absolute().parent, paths)
-    server = invocation.options["server"]
-    return StandingGuard(invocation.confirmation, server, file_entry.stop_s, find_lost)
+    return StandingGuard(invocation.confirmation, invocation.server, file_entry.stop_s, find_lost)
 
 
 # Waiting for the child's end
 
 
-def _run_event_loop(invocation: Invocation, launch: Launch, follower: _Follower) -> _Outcome:
-    """Run ``follower`` until the program ends. Meanwhile, serve the upstreams, if there are any."""
+def _run_event_loop(invocation: Invocation, launch: Launch, until_exit: _UntilExit) -> _Outcome:
+    """Wait for the program's end. Meanwhile, serve the upstreams, if there are any."""
     log_warnings(str if invocation.file_entry is None else for_program_in_file)
     if not launch.upstreams:
-        return asyncio.run(follower)
+        return asyncio.run(until_exit)
 
     with serving(launch.upstreams, _caller_name(invocation, launch), invocation.options) as proxy:
-        return asyncio.run(_follow_beside_proxy(proxy.ended, follower))
+        return asyncio.run(_follow_beside_proxy(proxy.ended, until_exit))
 
 
 def _caller_name(invocation: Invocation, launch: Launch) -> str:
@@ -326,7 +319,7 @@ def _caller_name(invocation: Invocation, launch: Launch) -> str:
     return environment.get("WAYPOST_SERVICE") or Path(launch.command[0]).stem
 
 
-async def _follow_beside_proxy(proxy_ended: Future[None], follower: _Follower) -> _Outcome:
+async def _follow_beside_proxy(proxy_ended: Future[None], until_exit: _UntilExit) -> _Outcome:
     """Follow the program. If its proxy fails, drain and stop it, because it can make no calls."""
     loop = asyncio.get_running_loop()
 
@@ -335,7 +328,7 @@ async def _follow_beside_proxy(proxy_ended: Future[None], follower: _Follower) -
             loop.call_soon_threadsafe(signal.raise_signal, signal.SIGTERM)
 
     proxy_ended.add_done_callback(stop)
-    return await follower
+    return await until_exit
 
 
 def _end_like_program(outcome: _Outcome, launch: Launch) -> int:

@@ -1,4 +1,4 @@
-"""Runs the lifecycle for ``waypost register`` and ``waypost run``, and prints its ``Events``.
+"""Keeps the instance of ``waypost register`` or ``waypost run`` registered until a signal.
 
 On SIGTERM or SIGINT, ``waypost run`` drains the instance, forwards the signal, and ends in the same
 way as the program. A second signal skips the drain, and a signal during the program's own shutdown
@@ -11,47 +11,29 @@ import contextlib
 import signal
 import socket
 
-import click
-import msgspec
-
 from waypost._apps.client_log import log_events
 from waypost._apps.run import child
 from waypost._apps.run.address_finder import accepts
+from waypost._apps.run.invocation import AlreadyPrinted
 from waypost._apps.run.program_server import ProgramServer
-from waypost._base.net.host_port import join_host_port
 from waypost._base.os import signals
 from waypost._base.os.systemd import notify_systemd
-from waypost._base.os.terminal import visible, warn
+from waypost._base.os.terminal import warn
 from waypost._base.protocol.native.provider_wire import Drained
-from waypost._cli import exits, output
-from waypost._cli.options import is_json_chosen
 from waypost._client.lifecycle.lifecycle import RESPONSE_TIMEOUT_S, Lifecycle
-from waypost._client.lifecycle.server import Events, Server, announcement
+from waypost._client.lifecycle.server import Events, Server
 from waypost._client.lifecycle.settings import LOOK_S, WARN_S, InstanceSettings
-from waypost._client.lifecycle.sockets import Listening
+from waypost._client.lifecycle.sockets import Listening, open_ready_port
 from waypost.errors import WaypostError
 from waypost.model import Instance
 
 
-def _drained_text(result: Drained) -> str:
-    if result.is_last:
-        return "Drained at once, because no other instance can take calls."
+class _Provider(Events):
+    """Runs a lifecycle, lets the ``printer`` show its results, and stops it on a signal."""
 
-    confirmation = output.confirmation_text(result.watchers, result.unseen, result.unreached)
-    if result.connections:
-        connections = output.count_text(result.connections, "open connection")
-        return f"Draining, {confirmation}, with {connections}."
-    return f"Drained, {confirmation}."
-
-
-class _Command(Events):
-    """Prints the events of a lifecycle, and stops the lifecycle on a signal."""
-
-    def __init__(self, server: Server, ready_socket: socket.socket | None) -> None:
+    def __init__(self, server: Server, ready_socket: socket.socket | None, printer: Events) -> None:
         self._lifecycle = Lifecycle(server, self, ready_socket)
-        self._has_program = isinstance(server, ProgramServer)
-        # A program owns stdout, so 'waypost run' prints JSON there only if --json asks for it.
-        self._is_json = is_json_chosen() if self._has_program else not output.is_for_people()
+        self._printer = printer
         self._has_started = False  # Whether systemd has been told that the command is ready.
         self._signal = 0  # The latest stop signal, or 0 if none has arrived.
 
@@ -63,33 +45,33 @@ class _Command(Events):
             notify_systemd("READY=1")
             log_events()
 
+    def registered(self, instance: Instance, library: str) -> None:
+        self._printer.registered(instance, library)
+
     def drained(self, instance: Instance, result: Drained) -> None:
-        self._report("drained", instance, _drained_text(result))
+        self._printer.drained(instance, result)
 
     def deregistered(self, instance: Instance, crash: str) -> None:
-        text = f"Deregistered, because {crash}." if crash else "Deregistered."
-        self._report("deregistered", instance, text)
+        self._printer.deregistered(instance, crash)
 
     def _on_signal(self, number: int) -> None:
         """Drain on the first stop signal, and skip the drain on the next."""
         self._lifecycle.stop("leave" if self._signal else "drain")
         self._signal = number
 
-    def _report(self, event: str, instance: Instance, text: str) -> None:
-        """Print an event, ignoring write errors so that a closed pipe is not fatal."""
-        with contextlib.suppress(OSError):
-            if self._is_json:
-                output.print_json({"event": event, **msgspec.structs.asdict(instance)})
-            else:
-                click.echo(visible(text), err=self._has_program)
 
-
-class RegisterCommand(_Command):
+class AddressProvider(_Provider):
     """Keeps a fixed address registered. Unlike ``waypost run``, it ends if that is impossible."""
 
-    def __init__(self, settings: InstanceSettings, ready_socket: socket.socket | None) -> None:
+    def __init__(self, settings: InstanceSettings, printer: Events) -> None:
+        # The service's process keeps running after this command, so a stop has nothing to wait for.
+        settings.options.update(wait=0, linger=0)
+
+        ready_port = settings.ready_port()
+        ready_socket = open_ready_port(ready_port) if ready_port else None
+
         server = Server(settings, Listening("", settings.get("port")))
-        super().__init__(server, ready_socket)
+        super().__init__(server, ready_socket, printer)
 
         # Whether the instance has no lease, so that the command can exit after registering it.
         self._is_permanent = settings.get("ttl") == 0
@@ -101,16 +83,6 @@ class RegisterCommand(_Command):
         await self._lifecycle.run()
         if self._error is not None:
             raise self._error
-
-    def registered(self, instance: Instance, library: str) -> None:  # noqa: ARG002
-        if self._is_permanent:
-            duration = "permanently. Use 'waypost deregister' to remove it."
-        else:
-            duration = "until this command exits."
-
-        address = join_host_port(instance.host, instance.port)
-        text = f"Registered {instance.service}/{instance.id} at {address} {duration}"
-        self._report("registered", instance, text)
 
     def updated(self) -> None:
         if self._error is None:
@@ -128,7 +100,7 @@ class RegisterCommand(_Command):
             super().refused(name, error)
 
 
-class RunCommand(_Command):
+class ProgramProvider(_Provider):
     """Keeps a program registered. Problems with the registry never stop the program.
 
     A stop has two phases. The first signal sets ``_signal`` and begins the drain. After the drain,
@@ -142,11 +114,12 @@ class RunCommand(_Command):
         self,
         server: ProgramServer,
         ready_socket: socket.socket | None,
+        printer: Events,
         stop_signal: int,
         *,
         is_deployed: bool,
     ) -> None:
-        super().__init__(server, ready_socket)
+        super().__init__(server, ready_socket, printer)
         self._server = server
 
         # The signal that stops the program, or 0 to pass on the one that this process has received.
@@ -188,7 +161,7 @@ class RunCommand(_Command):
         if self._error is not None:
             if self._is_deployed:  # Print it again, because a deploy reads the last line.
                 raise self._error
-            raise click.exceptions.Exit(exits.exit_code_of(self._error))
+            raise AlreadyPrinted(self._error)
         return program
 
     def _on_error(self, error: WaypostError) -> None:
@@ -201,7 +174,7 @@ class RunCommand(_Command):
 
     def registered(self, instance: Instance, library: str) -> None:
         self._has_registered = True
-        self._report("registered", instance, announcement(instance, library))
+        super().registered(instance, library)
 
     @property
     def has_failed_to_start(self) -> bool:

@@ -1,4 +1,4 @@
-"""The ``waypost run`` command: its arguments, and the program that it reads from ``--file``.
+"""The arguments of the ``waypost run`` command.
 
 Two hidden options are for the systemd units of a deployed application:
 
@@ -7,36 +7,27 @@ Two hidden options are for the systemd units of a deployed application:
 - ``--one-off`` runs a command of ``waypost exec`` with the program's variables and upstreams.
 """
 
-import os
-import signal
-import sys
-from collections.abc import Generator, Mapping
-from contextlib import contextmanager
-from functools import partial
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
-lazy import asyncio
 
 import click
-from msgspec.structs import replace
 
-from waypost._apps.file.options import OptionValues, for_program_in_file, value_of
-from waypost._apps.run.launch import prepare_launch, variables_from_file, variables_from_options
-from waypost._apps.run.process import Invocation, run_program
-from waypost._cli.options import GroupedCommand, address_option, json_option, namespace_option
+from waypost._apps.run.invocation import AlreadyPrinted, Invocation
+from waypost._apps.run.process import run_program
+from waypost._cli.exits import exit_code_of
+from waypost._cli.options import (
+    GroupedCommand,
+    address_option,
+    is_given,
+    is_json_chosen,
+    json_option,
+    namespace_option,
+)
 from waypost._cli.run_options import HELP_GROUPS, given_flags, program_options, validated_flags
-from waypost.errors import Invalid
-lazy from waypost._apps.file import environments
-lazy from waypost._apps.file.files import read_program
-lazy from waypost._apps.file.local_programs import LocalProgram, on_this_machine, port_in_table
-lazy from waypost._apps.file.program_checks import value_as_code
-lazy from waypost._apps.file.programs import FileProgram
-lazy from waypost._apps.run.one_off import Surroundings, is_offered_by_replica, run_one_off
-lazy from waypost._apps.run.runs import Recorder
-lazy from waypost._apps.run.standing import may_start
-lazy from waypost._apps.run.supervisor import check_in_child
-lazy from waypost._base.net.free_ports import free_ports
-lazy from waypost._client.settings.namespace import chosen_namespace
+lazy from waypost._apps.run.from_file import run_from_file
+lazy from waypost._apps.run.one_off import run_one_off
+lazy from waypost._cli.run.events import RunPrinter
 
 
 class _CommandWithProgram(GroupedCommand):
@@ -98,140 +89,37 @@ def run(
     If signal N kills the program, it also ends this command.
     As PID 1, the code is then 128 + N, or 0 if this command sent N to stop the program.
     """
-    if file is None:
-        flags = validated_flags(parameters, has_name=bool(name))
-        options = {**flags, "server": server, "namespace": namespace}
-        return run_program(Invocation(name, command, options, _stop_signal_of(options)))
+    flags = given_flags(parameters) if file else validated_flags(parameters, has_name=bool(name))
+    _refuse_assignments(flags.get("upstream", ()))
 
-    written = _read_program(file, name or "", namespace)
-    connection = {"server": server, "namespace": written.namespace or namespace}
-    flags = given_flags(parameters)
-
-    if one_off:
-        return run_one_off(written.name, partial(_prepare_one_off, written, flags, connection))
-
-    if confirmation is not None and not _may_start(written, confirmation, server):
-        return 0
-
-    with _recording_errors(written, {**flags, **connection}, confirmation):
-        program = _on_this_machine(written, flags)
-        if command:
-            program = replace(program, command=command)
-
-        # A deploy checks each new release, and a unit that it has accepted must start again.
-        if confirmation is None and (error := value_as_code(program, os.environ)):
-            raise Invalid(error, field="command")
-
-    service = name if written.kind == "service" else None  # A worker or a job is not registered.
-    options = {**program.options, **connection}
-    with _recording_errors(written, options, confirmation), _naming_keys():
-        stop_signal = _stop_signal_of(options)
-        invocation = Invocation(service, command, options, stop_signal, program, confirmation)
-        return run_program(invocation)
-
-
-def _read_program(file: Path, name: str, namespace: str | None) -> FileProgram:
-    """Return a program of a file, in the environment (such as staging) that --namespace selects."""
-    program = read_program(file, name)
-    if program.namespace and namespace is None:
-        # $WAYPOST_NAMESPACE does not select an environment. If it names another namespace than the
-        # file does, raise an error, because the program would run in production unexpectedly.
-        shell_namespace, _source = chosen_namespace()
-        environments.refuse_ambient(shell_namespace or "", program.namespace)
-    return environments.program_in(program, namespace or "")
-
-
-def _may_start(program: FileProgram, confirmation: Path, server: str) -> bool:
-    """Wait until a deployed program may start. Return False to end this command."""
-    is_job = program.kind == "job"
-    return check_in_child(lambda: asyncio.run(may_start(confirmation, server, is_job=is_job)))
-
-
-@contextmanager
-def _naming_keys() -> Generator[None]:
-    """Reword the block's error about a flag, so that it names the key of the program's table."""
+    invocation = Invocation(
+        name,
+        flags,
+        server,
+        is_given("server"),
+        namespace,
+        command,
+        is_json=is_json_chosen(),
+        confirmation=confirmation if file else None,
+    )
     try:
-        yield
-    except Invalid as error:
-        raise Invalid(for_program_in_file(error.message), field=error.field) from None
-    except click.UsageError as error:
-        raise click.UsageError(for_program_in_file(error.message)) from None
+        if file is None:
+            return run_program(invocation, _make_printer)
+        if one_off:
+            return run_one_off(file, invocation)
+        return run_from_file(file, invocation, _make_printer)
+    except AlreadyPrinted as printed:
+        return exit_code_of(printed.error)
 
 
-@contextmanager
-def _recording_errors(
-    program: FileProgram, options: Mapping[str, Any], confirmation: Path | None
-) -> Generator[None]:
-    """Record a failed run of a worker or a job in the registry if the block raises."""
-    try:
-        yield
-    except Exception:
-        if program.kind != "service":
-            Recorder(program.name, program.kind, options, confirmation=confirmation).record_error()
-        raise
+def _make_printer() -> RunPrinter:
+    """Passing the class instead of this function would import it before the program starts."""
+    return RunPrinter()
 
 
-def _prepare_one_off(
-    written: FileProgram, flags: OptionValues, connection: Mapping[str, Any]
-) -> Surroundings:
-    """Prepare the variables and the upstreams of a program for a command of ``waypost exec``."""
-    program = replace(_on_this_machine(written, flags), command=())
-    options = {**program.options, **connection}
-
-    variables = variables_from_options(options) | variables_from_file(program)
-    variables["WAYPOST_SERVICE"] = program.name
-
-    launch = prepare_launch((), program, variables, _upstreams_to_open(program))
-    return Surroundings(launch.env, launch.directory, launch.upstreams, options)
-
-
-def _upstreams_to_open(program: LocalProgram) -> list[str]:
-    """Return the values of ``--upstream`` that a command of ``waypost exec`` must open itself.
-
-    An upstream such as "db:5432" has a fixed port. If the program is running on this machine, its
-    proxy already listens on that port, and the command calls through that proxy.
-    """
-    fixed_ports = [int(key) for key in program.table.upstreams if key.isdecimal()]
-    open_ports = [port for port in fixed_ports if is_offered_by_replica(port)]
-
-    def is_already_open(upstream: str) -> bool:
-        return any(upstream.endswith(f":{port}") for port in open_ports)
-
-    upstreams = value_of(program.options, "upstream")
-    return [upstream for upstream in upstreams if not is_already_open(upstream)]
-
-
-def _on_this_machine(written: FileProgram, flags: OptionValues) -> LocalProgram:
-    """Fill in a program's variables. A service also gets ``$PORT``, and must listen there."""
-    if written.kind != "service":
-        return on_this_machine(written, os.environ, flags)
-
-    # Set the port in this process first, because the values in the file may refer to $PORT.
-    port = _port_of(written, flags)
-    os.environ["PORT"] = port
-    program = on_this_machine(written, os.environ, flags)
-
-    if port.isdecimal():  # An inherited $PORT can be any text.
-        program = replace(program, options={**program.options, "port": int(port)})
-    return program
-
-
-def _port_of(service: FileProgram, flags: OptionValues) -> str:
-    """Return the first of these: ``--port``, the file's ``port``, ``$PORT``, or a free port."""
-    if flags.get("port"):
-        return str(flags["port"])
-    if port_in_file := port_in_table(service, os.environ):
-        return port_in_file
-
-    return os.environ.get("PORT") or str(free_ports(1)[0])
-
-
-def _stop_signal_of(options: OptionValues) -> int:
-    """Return the number of ``--stop-signal``, or 0 if the option is not set."""
-    name = options.get("stop_signal")
-    if name not in (None, "TERM") and sys.platform == "win32":
+def _refuse_assignments(upstreams: Iterable[str]) -> None:
+    if any("=" in upstream for upstream in upstreams):
         raise click.UsageError(
-            "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
-            "--stop-signal."
+            "--upstream takes only the name of a variable. Set the variable before the "
+            "command, as in 'URL=http://orders.waypost waypost run --upstream URL -- CMD'."
         )
-    return signal.Signals[f"SIG{name}"] if name else 0

@@ -32,6 +32,8 @@ SHARED_MODULES: Final = (
     "waypost._apps.client_log",
     "waypost._apps.run.child",
     "waypost._cli.run.command",
+    "waypost._cli.run.events",
+    "waypost._apps.run.from_file",
     "waypost._apps.run.mtls",
     "waypost._apps.run.provider",
     "waypost._apps.run.runs",
