@@ -2,11 +2,12 @@
 
 1. ``plan`` chooses the programs, and finds the mistakes in their file before anything starts.
 2. The command enters a ``workspace``, which leaves nothing behind even after a kill.
-3. Each of the ``replicas`` runs ``waypost run --file`` once its prerequisites are ready, if
-   possible in a ``standby`` that was forked in advance. ``program_output`` reads what it prints.
+3. ``application`` starts each of the ``replicas`` once its prerequisites are ready. A replica runs
+   ``waypost run --file``, if possible in a ``standby`` that was forked in advance.
+   ``program_output`` reads what it prints.
 4. ``foreground`` runs the command after ``--``, if there is one.
+5. ``application`` stops each replica once its callers have exited.
 
 A program's *prerequisites* are the programs that must be ready, or have succeeded, before it
-starts. A *left-out* program is one that ``--without`` names, and that the user runs in a second
-terminal.
+starts. The user can leave a program out with ``--without``, and run it in a second terminal.
 """

@@ -1,6 +1,7 @@
 """Chooses the programs that ``waypost up`` starts, and finds their mistakes before any starts."""
 
 import os
+import sys
 from collections.abc import Collection
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -11,12 +12,26 @@ from waypost._apps.file.local_programs import LocalProgram, outside_addresses
 from waypost._apps.file.order import callees_of, followed_services
 from waypost._apps.file.programs import FileProgram
 from waypost._base.os.terminal import warn
+from waypost._client.settings import variables
 from waypost.errors import Invalid, did_you_mean
 from waypost.model import qualified
 
 # The name of the admin identity that the user gets for a second terminal. The command of `waypost
 # up -- CMD` uses this identity too, and runs as a job of the same name.
 DEVELOPER: Final = "waypost-up"
+
+# The variables of the user's shell that must not apply to this application.
+_IGNORED_VARIABLES: Final = (
+    "WAYPOST",
+    "WAYPOST_SERVICE",
+    "NOTIFY_SOCKET",
+    "STATE_DIRECTORY",
+    variables.HOST_VARIABLE,
+    variables.NAMESPACE_VARIABLE,
+    variables.READY_PORT_VARIABLE,
+    variables.REGISTER_VARIABLE,
+    variables.VERSION_VARIABLE,
+)
 
 
 class Selection(NamedTuple):
@@ -25,6 +40,16 @@ class Selection(NamedTuple):
     started: dict[str, FileProgram]
     left_out: dict[str, FileProgram]
     prerequisites: dict[str, set[str]]
+
+
+def prepare_environment(file: Path) -> None:
+    """Turn this process's variables into those that the programs of a file inherit."""
+    for name in _IGNORED_VARIABLES:
+        os.environ.pop(name, None)
+
+    commands = file.absolute().parent / ".venv" / ("Scripts" if sys.platform == "win32" else "bin")
+    if commands.is_dir():  # As in a deploy.
+        os.environ["PATH"] = os.pathsep.join([str(commands), *os.get_exec_path()])
 
 
 def select(

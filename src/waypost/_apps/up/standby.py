@@ -1,15 +1,21 @@
-"""Passes arguments, variables and streams to a forked child that has been waiting for them.
+"""Forks the process of a replica in advance, so that all replicas share the imported modules.
 
-The parent holds a ``Standby``, and the child calls ``wait_for_order``.
+``waypost up`` knows all replicas before its first thread starts, and restarts none, so one early
+fork for each is enough. The registry has no key yet at that time, so no child inherits one in its
+memory. The parent holds a ``Standby``. The child waits for its arguments, environment variables and
+streams, and then runs the command as a new interpreter would.
 """
 
+import atexit
+import gc
 import os
 import signal
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NoReturn
 
 import msgspec
 
@@ -61,7 +67,55 @@ class Standby:
         self.send_signal(signal.SIGKILL)
 
 
-def wait_for_order(channel: socket.socket, name: str) -> bool:
+def fork_standby(
+    name: str, main: Callable[[], int], *, keeps_terminal: bool = False
+) -> Standby | None:
+    """Fork the process for a replica or the foreground, or return None if that is unsafe.
+
+    The child will call ``main``, which is the entry point of the ``waypost`` command.
+    """
+    if sys.platform != "linux":  # The system libraries of macOS do not survive a fork.
+        return None
+    try:
+        if len(list(Path("/proc/self/task").iterdir())) > 1:  # Another thread may hold a lock.
+            return None
+    except OSError:
+        return None
+
+    gc.freeze()  # A collection would copy the shared pages.
+    ours, theirs = socket.socketpair()
+    with theirs:
+        if (pid := os.fork()) == 0:
+            _wait_and_run(theirs, name, main, keeps_terminal=keeps_terminal)
+    return Standby(pid, ours)
+
+
+def _wait_and_run(
+    channel: socket.socket, name: str, main: Callable[[], int], *, keeps_terminal: bool
+) -> NoReturn:
+    """Wait in the forked child for ``Standby.run``, run the command, and exit with its code."""
+    assert sys.platform == "linux"
+    code = 1
+    try:
+        if not keeps_terminal:
+            os.setsid()  # Ctrl-C must reach only 'waypost up', which stops the callers first.
+        if _wait_for_order(channel, name):
+            code = main()
+    except SystemExit as error:
+        if isinstance(error.code, int):
+            code = error.code
+        else:
+            code = 0 if error.code is None else 1
+    except BaseException as error:  # noqa: BLE001  (never unwind into the parent's code)
+        sys.excepthook(type(error), error, error.__traceback__)
+    finally:
+        try:
+            atexit._run_exitfuncs()  # pyright: ignore[reportPrivateUsage]  # They flush the logs.
+        finally:
+            os._exit(code)
+
+
+def _wait_for_order(channel: socket.socket, name: str) -> bool:
     """Adopt in the child what ``Standby.run`` sends. Return False if the parent has ended."""
     assert sys.platform == "linux"
     _detach(channel)

@@ -1,6 +1,7 @@
-"""The ``waypost up`` command, which drives the replicas of ``_apps.up`` and prints their progress.
+"""The options and the output of ``waypost up``, and the node that it runs.
 
-``command`` first creates the ``forks`` in which the replicas will run, and then starts the
-``registry``. It starts each replica once its prerequisites are ready, and finally stops them in the
-reverse order.
+``command`` forks the replicas, which inherit the ``shared_modules``, and then starts the
+``registry``. It hands both to the ``Application`` of ``_apps.up``, which starts and stops the
+replicas in order, and whose lines the ``printer`` shows. The registry is here because ``_apps``
+must not import the server.
 """
