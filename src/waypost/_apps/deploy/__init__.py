@@ -4,7 +4,7 @@ The folders are named after where their code runs. ``planning`` runs in the user
 touches no file or unit. ``on_machine`` runs as root, in a process that the command starts on each
 machine (``connection``). ``shipping`` has both sides of ``--from``, and ``operate`` the machine's
 side of ``waypost exec`` and ``waypost logs``. They share the modules beside this file.
-``node_unit`` is no part of a deploy, but installs a node with the same tools.
+``node_install`` and ``node_unit`` are no part of a deploy, but install a node with the same tools.
 
 ``planning/coordinator`` runs a deploy. It calls the methods of each machine's ``Machine``
 (``on_machine/machine``) through ``requests``, with the values of ``messages``:

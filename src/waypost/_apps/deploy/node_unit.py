@@ -16,6 +16,7 @@ from waypost._apps.deploy import systemd_host as host
 from waypost._apps.file.toml_parser import parse_toml
 from waypost._base.net.operator_socket import USUAL_DATA_DIR
 from waypost._base.os.files import create_directory
+from waypost._base.user_files import read_user_file
 from waypost.errors import Rejected
 
 UNIT: Final = "waypost.service"
@@ -67,6 +68,11 @@ def require_usable_python() -> None:
 
 
 # Files
+
+
+def read_files() -> dict[Path, str]:
+    """Return the configuration file and the secret, if they exist, for ``restore_files``."""
+    return {file: read_user_file(file) for file in (CONFIG_FILE, SECRET_FILE) if file.exists()}
 
 
 def parse_config(text: str) -> dict[str, Any]:
