@@ -4,8 +4,8 @@ The registry stores an operator's drain as an override of the instance, with ``e
 False.
 
 Draining a host has two parts. Each instance that is registered there gets its own drain. In
-addition, a ``HostDrain`` makes the *arrivals*, which are the instances that register there later,
-start drained. Undoing the drain of a host ends both parts.
+addition, a ``HostDrain`` makes the instances that register there later start drained. Undoing the
+drain of a host ends both parts.
 """
 
 from contextlib import suppress
@@ -177,7 +177,7 @@ async def _drain_host(registry: waypost.Registry, host: str, deadline: float, re
             "shows, without the port."
         )
 
-    await _drain_arrivals(registry, host, {service for service, _ in keys}, reason)
+    await _drain_future_instances(registry, host, {service for service, _ in keys}, reason)
 
     # Search again, because an instance may have arrived just before the host was drained.
     keys = await _registered_at(registry, host)
@@ -199,7 +199,7 @@ async def _registered_at(registry: waypost.Registry, host: str) -> list[Instance
     return keys
 
 
-async def _drain_arrivals(
+async def _drain_future_instances(
     registry: waypost.Registry, host: str, services: set[str], reason: str
 ) -> None:
     """Make a host's new instances start drained, for as many services as the token allows."""
@@ -231,7 +231,7 @@ async def _undrain_host(registry: waypost.Registry, host: str) -> None:
         drain for drain in hosts_in_namespace(registry, before.hosts) if drain.host == host
     ]
     for drain in host_drains:
-        await _undrain_arrivals(registry, drain)
+        await _undrain_future_instances(registry, drain)
 
     # Search again, because an instance may have arrived just before the host's drain ended.
     after = await _all_overrides(registry)
@@ -265,7 +265,7 @@ async def _all_overrides(registry: waypost.Registry) -> OverrideList:
     return listed
 
 
-async def _undrain_arrivals(registry: waypost.Registry, drain: HostDrain) -> None:
+async def _undrain_future_instances(registry: waypost.Registry, drain: HostDrain) -> None:
     """End the drain of a host's new instances, if this client is entitled to.
 
     A drain of all services stays if the client is limited to a namespace. Any drain stays if the

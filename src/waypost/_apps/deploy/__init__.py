@@ -14,8 +14,8 @@ side of ``waypost exec`` and ``waypost logs``. They share the modules beside thi
 2. ``planning/plan`` compares the surveys with the application's record, and makes one *step* for
    each program, which changes it on all machines.
 3. ``planning/procedures`` performs the steps. A new version starts as a *trial*: it runs, but a
-   boot would not start it (``on_machine/installation``). The trials that begin together are a
-   *wave*. For a service, the lead fetches the registry's verdict (``on_machine/registry_client``).
+   boot would not start it (``on_machine/installation``). For a service, the lead fetches the
+   registry's verdict (``on_machine/registry_client``).
 4. Each machine *accepts* a healthy version, so that a boot starts it. The record then gets a
    *placement*, which says which version of the program that machine runs. It is *retired* once the
    program must stop there.

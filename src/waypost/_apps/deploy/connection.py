@@ -3,10 +3,11 @@
 ``waypost deploy``, ``exec`` and ``logs`` start themselves on each machine, as root, and talk over
 that process's standard streams.
 
-The machine first sends a *greeting*: a line with its version and a digest of its messages' types,
-because the builds between two versions share a number. If the command has the same line, it sends
-that line back. Otherwise, it only disconnects, since it cannot know what the machine would make of
-a message. Every build must keep the beginning of that line, by which all others recognize it.
+The machine first greets the command with a line that has its version and a digest of its messages'
+types, because the builds between two versions share a number. If the command has the same line, it
+sends that line back. Otherwise, it only disconnects, since it cannot know what the machine would
+make of a message. Every build must keep the beginning of that line, by which all others recognize
+it.
 
 Both sides then send frames, each of which is a length followed by a message. The machine ends its
 work when the command's heartbeats stop.

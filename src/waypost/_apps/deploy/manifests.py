@@ -1,7 +1,7 @@
 """Remembers the contents of a release folder, so that a later deploy can tell if they have changed.
 
-A *manifest* has the hash of each file. It also has the file's size and times, as a stamp. A file is
-read again only if those differ. No link is followed, so root reads nothing outside the folder.
+The folder's manifest lists the hash of each file, with the file's size and times as a stamp. A file
+is read again only if those differ. No link is followed, so root reads nothing outside the folder.
 
 The manifest of a shipped release lists only the files that were sent, so the output of its build
 does not count. Its stamps lack the change time, which each hard link from a later release alters.

@@ -1,10 +1,8 @@
 """An application as its ``services.toml`` describes it, for all commands that read the file.
 
-An *application* is the programs of one file. Its name is its *source*, under which the registry
-stores the file's configuration entries.
-
-A *program* is a service, a worker or a job with a command. Only the machines read its table, and
-each of its processes is a *replica*. A job without a schedule is a *one-time job*.
+The user's glossary defines application, program, replica and source. The registry stores the file's
+configuration entries under its source, but only the machines read a program's table. A job without
+a schedule is a *one-time job*.
 
 A program's table takes three forms:
 

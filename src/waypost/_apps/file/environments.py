@@ -1,7 +1,7 @@
 """Turns a file into a separate application, such as staging. This module performs no I/O.
 
-A file describes production. ``--namespace staging`` selects the *environment* staging, in which
-every namespace has a counterpart: no namespace becomes ``staging``, and ``shop`` becomes
+A file describes production. ``--namespace staging`` selects staging, an environment in which every
+namespace has a counterpart: no namespace becomes ``staging``, and ``shop`` becomes
 ``shop-staging``. All names and grants move to the counterparts, so none refers to production.
 """
 

@@ -9,7 +9,7 @@ upstreams, each of which is a fixed port or a variable::
 
 An address normally names a service, and leads through the proxy. In the second line, that is only
 the default of the variable CARTS. If a machine sets CARTS to "https://carts.example.com", the
-upstream has an *outside* address, which bypasses the proxy.
+upstream leads outside Waypost, and bypasses the proxy.
 """
 
 from collections.abc import Collection, Container, Mapping

@@ -4,14 +4,15 @@ In a shell's script, ``$NAME`` becomes a reference to ``$_WAYPOST_VALUE_NAME``, 
 from its environment. The name is private, because the script or the shell itself may assign NAME,
 as ``cd`` does with PWD.
 
-Each variable first becomes a *hole* in the text. ``_Reader`` then notes the quotes around each
-hole, once for every shell that reads it, and those decide how the reference is written::
+Each variable first becomes a placeholder in the text. ``_Reader`` then notes the quotes around each
+placeholder, once for every shell that reads it, and those decide how the reference is written::
 
     echo "$A" '$A'       echo "${_WAYPOST_VALUE_A?}" ''"${_WAYPOST_VALUE_A?}"''
     sh -c "echo $A"      sh -c "echo \${_WAYPOST_VALUE_A?}"
 
-A hole for which no shell has a note gets the value itself. That is right for an ordinary argument,
-and for a script that is only one variable. In any other place, the value must be *plain*.
+A placeholder for which no shell has a note gets the value itself. That is right for an ordinary
+argument, and for a script that is only one variable. In any other place, the value must have only
+characters that mean nothing to a shell (``_PLAIN``).
 """
 
 import re
@@ -28,8 +29,8 @@ from waypost._apps.file.variables import Environment
 
 _PREFIX: Final = "_WAYPOST_VALUE_"
 
-# The number of a hole stands between null characters, which a command cannot have.
-_HOLE: Final = r"\x00(\d+)\x00"
+# The number of a placeholder stands between null characters, which a command cannot have.
+_PLACEHOLDER: Final = r"\x00(\d+)\x00"
 
 _UNKNOWN: Final = "_"  # Stands for the result of an expansion that the shell makes itself.
 
@@ -43,7 +44,7 @@ _SUBSCRIPT_WITH_COMMAND: Final = re.compile(r"\w\[.*(\$[({]|`.*`).*\]", re.DOTAL
 _ASSIGNMENT: Final = re.compile(rf"(?P<start>{variables.NAME.pattern}=)(?=[^=]){_PLAIN.pattern}")
 
 # Matches ~USER and {FROM..TO}, which the shell expands before its variables.
-_EXPANDED_EARLY: Final = rf"(?<![^\s=:])~{_HOLE}|\{{[\w\x00-]+(\.\.[\w\x00-]+)+\}}"
+_EXPANDED_EARLY: Final = rf"(?<![^\s=:])~{_PLACEHOLDER}|\{{[\w\x00-]+(\.\.[\w\x00-]+)+\}}"
 
 # Matches a word that can precede the name of a command.
 _BEFORE_NAME: Final = re.compile(
@@ -59,17 +60,23 @@ class ExpandedCommand(NamedTuple):
 
 def expanded_command(words: Sequence[str], known: Environment, env_file: str) -> ExpandedCommand:
     """Replace the variables in a command, or raise ``Invalid`` if one has no value."""
-    holes = _Holes()
-    texts = [variables.expanded(word, known, env_file, holes.add) for word in words]
+    placeholders = _Placeholders()
+    texts = [variables.expanded(word, known, env_file, placeholders.add) for word in words]
 
-    for script in holes.scripts_in(texts):
+    for script in placeholders.scripts_in(texts):
         if script.position is not None:
             text = texts[script.position]
-            texts[script.position] = _read_script(text, script, holes, can_edit=True)
+            texts[script.position] = _read_script(text, script, placeholders, can_edit=True)
 
-    filled = tuple(holes.filled(text) for text in texts)
-    env = {_PREFIX + hole.name: hole.value for hole in holes.all if hole.notes}
-    refusal = next((hole.refusal for hole in holes.all if hole.refusal), "")
+    filled = tuple(placeholders.filled(text) for text in texts)
+    env = {
+        _PREFIX + placeholder.name: placeholder.value
+        for placeholder in placeholders.all
+        if placeholder.notes
+    }
+    refusal = next(
+        (placeholder.refusal for placeholder in placeholders.all if placeholder.refusal), ""
+    )
     return ExpandedCommand(filled, env, refusal)
 
 
@@ -82,11 +89,11 @@ class _Quotes(Enum):
 
 
 class _Note(NamedTuple):
-    """How one shell reads the place of a hole."""
+    """How one shell reads the text around a placeholder."""
 
     quotes: _Quotes
     shell: str
-    backticks: int  # The number of `...` around the hole.
+    backticks: int  # The number of `...` around the placeholder.
     follows_backslash: bool
 
     def reference(self, name: str) -> str:
@@ -130,7 +137,7 @@ def _escaped(text: str, special: str) -> str:
 
 
 @dataclass(slots=True)
-class _Hole:
+class _Placeholder:
     name: str
     value: str
     notes: list[_Note] = field(default_factory=list[_Note])  # The outermost shell's is first.
@@ -159,54 +166,57 @@ class _Hole:
             )
 
 
-class _Holes:
-    """The holes of one command."""
+class _Placeholders:
+    """The placeholders of one command."""
 
     def __init__(self) -> None:
-        self.all = list[_Hole]()
+        self.all = list[_Placeholder]()
 
     def add(self, name: str, value: str) -> str:
-        """Return the text that stands for a new hole."""
-        self.all.append(_Hole(name, value))
+        """Return the text that stands for a new placeholder."""
+        self.all.append(_Placeholder(name, value))
         return f"\0{len(self.all) - 1}\0"
 
-    def within(self, text: str) -> list[_Hole]:
-        return [self.all[int(number)] for number in re.findall(_HOLE, text)]
+    def within(self, text: str) -> list[_Placeholder]:
+        return [self.all[int(number)] for number in re.findall(_PLACEHOLDER, text)]
 
     def filled(self, text: str) -> str:
-        return re.sub(_HOLE, lambda match: self.all[int(match[1])].text, text)
+        return re.sub(_PLACEHOLDER, lambda match: self.all[int(match[1])].text, text)
 
     def scripts_in(self, words: Sequence[str]) -> list[Script]:
         """Return the scripts in a command, whose shell or options may be variables too."""
         with_values = [
-            re.sub(_HOLE, lambda match: self.all[int(match[1])].value, word) for word in words
+            re.sub(_PLACEHOLDER, lambda match: self.all[int(match[1])].value, word)
+            for word in words
         ]
         by_position = {script.position: script for script in scripts_in(with_values)}
         return list(by_position.values())
 
 
-def _read_script(text: str, script: Script, holes: _Holes, *, can_edit: bool = False) -> str:
-    """Add a shell's notes to the holes of its script, and return the script to run."""
-    is_one_variable = re.fullmatch(_HOLE, text.strip())
-    if is_one_variable or not holes.within(text):
+def _read_script(
+    text: str, script: Script, placeholders: _Placeholders, *, can_edit: bool = False
+) -> str:
+    """Add a shell's notes to the placeholders of its script, and return the script to run."""
+    is_one_variable = re.fullmatch(_PLACEHOLDER, text.strip())
+    if is_one_variable or not placeholders.within(text):
         return text
 
     if script.obstacle:
-        for hole in holes.within(text):
-            hole.require_plain(
+        for placeholder in placeholders.within(text):
+            placeholder.require_plain(
                 f"Waypost cannot pass it to a script through '{script.obstacle}'",
                 "Put NAME into that shell's environment, and write $$NAME in the script.",
             )
         return text
 
-    for hole in holes.within(text):
-        if _SUBSCRIPT_WITH_COMMAND.search(hole.value):
-            hole.require_plain(
+    for placeholder in placeholders.within(text):
+        if _SUBSCRIPT_WITH_COMMAND.search(placeholder.value):
+            placeholder.require_plain(
                 "it looks like an array's element with a command in its index",
                 "Change the value. If it is only used as text, put NAME into env and write $$NAME.",
             )
 
-    reader = _Reader(text, script.shell, holes, can_edit=can_edit)
+    reader = _Reader(text, script.shell, placeholders, can_edit=can_edit)
     reader.read_commands()
     return reader.edited_text()
 
@@ -221,18 +231,24 @@ class _Document(NamedTuple):
 
 
 class _Reader:
-    """Reads as much of the POSIX shell's syntax as is needed to know the quotes around each hole.
+    """Reads enough of the POSIX shell's syntax to know the quotes around each placeholder.
 
     A method that returns a text returns what the shell makes of it, without the quotes and with the
-    holes. It may be the script of another shell.
+    placeholders. It may be the script of another shell.
     """
 
     def __init__(
-        self, text: str, shell: str, holes: _Holes, *, backticks: int = 0, can_edit: bool = False
+        self,
+        text: str,
+        shell: str,
+        placeholders: _Placeholders,
+        *,
+        backticks: int = 0,
+        can_edit: bool = False,
     ) -> None:
         self._text = text
         self._shell = shell
-        self._holes = holes
+        self._placeholders = placeholders
         self._backticks = backticks
         self._can_edit = can_edit  # False if the text is only the decoded part of another one.
 
@@ -289,13 +305,13 @@ class _Reader:
         own = Script(self._shell, None, obstacle="")
         match _from_name(words):
             case ["eval", *arguments]:
-                _read_script(" ".join(arguments), own, self._holes)
+                _read_script(" ".join(arguments), own, self._placeholders)
             case ["trap", "--", action, *_] | ["trap", action, *_]:
-                _read_script(action, own, self._holes)
+                _read_script(action, own, self._placeholders)
             case _:
-                for script in self._holes.scripts_in(words):
+                for script in self._placeholders.scripts_in(words):
                     if script.position is not None:
-                        _read_script(words[script.position], script, self._holes)
+                        _read_script(words[script.position], script, self._placeholders)
 
     # Words
 
@@ -305,10 +321,10 @@ class _Reader:
             self._leave(name[0], "it names a variable of the shell, or a part of one")
             return f"{_UNKNOWN}="
 
-        if first := self._sees(_HOLE):
-            [hole] = self._holes.within(first[0])
-            if assignment := _ASSIGNMENT.fullmatch(hole.value):
-                hole.assigns = assignment["start"]
+        if first := self._sees(_PLACEHOLDER):
+            [placeholder] = self._placeholders.within(first[0])
+            if assignment := _ASSIGNMENT.fullmatch(placeholder.value):
+                placeholder.assigns = assignment["start"]
                 self._read_piece(_Quotes.NONE)
                 return f"{_UNKNOWN}="
         return ""
@@ -337,12 +353,12 @@ class _Reader:
         return text
 
     def _read_piece(self, quotes: _Quotes) -> str:
-        """Read a hole, an expansion or a character, in a place where the shell expands."""
-        if hole := self._take(_HOLE):
-            return self._note(hole[0], quotes)
-        if hole := self._take(rf"\\({_HOLE})"):
-            self._note(hole[1], quotes, follows_backslash=True)
-            return hole[1] if quotes is _Quotes.NONE else hole[0]
+        """Read a placeholder, an expansion or a character, in a place where the shell expands."""
+        if placeholder := self._take(_PLACEHOLDER):
+            return self._note(placeholder[0], quotes)
+        if placeholder := self._take(rf"\\({_PLACEHOLDER})"):
+            self._note(placeholder[1], quotes, follows_backslash=True)
+            return placeholder[1] if quotes is _Quotes.NONE else placeholder[0]
         if self._take(r"\\\n"):
             return ""
         if escape := self._take(r"\\(.)"):
@@ -358,7 +374,9 @@ class _Reader:
         elif start := self._take(r"\$\{(\w+(\[[^]\x00]*\])?|[@*])(:?[-=+?]|(?P<pattern>[#%/^,]))"):
             # The quotes around an expansion do not apply to its pattern.
             self._read_operand(_Quotes.NONE if start["pattern"] else quotes)
-        elif parameter := self._take(rf"\${_HOLE}|\$\{{[^}}]*\}}") or self._take_joined_name():
+        elif (
+            parameter := self._take(rf"\${_PLACEHOLDER}|\$\{{[^}}]*\}}") or self._take_joined_name()
+        ):
             self._leave(parameter[0], "it names a variable of the shell, or a part of one")
         elif not self._take(r"\$\$"):
             self._position += 1
@@ -368,7 +386,7 @@ class _Reader:
     def _take_joined_name(self) -> re.Match[str] | None:
         """Take a shell's variable if a value continues its name: "prod" does, but not "/v1"."""
         name = self._sees(r"\$(?!\d)[\w\x00]+\x00")
-        if name and re.match(r"\w", self._holes.within(name[0])[0].value):
+        if name and re.match(r"\w", self._placeholders.within(name[0])[0].value):
             return self._take(re.escape(name[0]))
         return None
 
@@ -385,8 +403,8 @@ class _Reader:
         while depth and self._has_more():
             piece = self._read_piece(_Quotes.DOUBLE)
             depth += piece.count("(") - piece.count(")")
-            for hole in self._holes.within(piece):
-                hole.require_plain("it is part of arithmetic", "Set NAME to a number.")
+            for placeholder in self._placeholders.within(piece):
+                placeholder.require_plain("it is part of arithmetic", "Set NAME to a number.")
 
     def _read_backticks(self, text: str, quotes: _Quotes) -> None:
         def unescaped(escape: re.Match[str]) -> str:
@@ -396,8 +414,10 @@ class _Reader:
             return escape[0][1]
 
         special = r'[\\$`"]' if quotes is _Quotes.DOUBLE else r"[\\$`]"
-        commands = re.sub(rf"\\({special}|{_HOLE})", unescaped, text)
-        _Reader(commands, self._shell, self._holes, backticks=self._backticks + 1).read_commands()
+        commands = re.sub(rf"\\({special}|{_PLACEHOLDER})", unescaped, text)
+        _Reader(
+            commands, self._shell, self._placeholders, backticks=self._backticks + 1
+        ).read_commands()
 
     # Here-documents
 
@@ -420,16 +440,16 @@ class _Reader:
             assert lines is not None
 
             body = self._read_body(document, slice(start, lines.end(1)))
-            for script in self._holes.scripts_in(document.command):
+            for script in self._placeholders.scripts_in(document.command):
                 if script.position is None:
-                    _read_script(body, script, self._holes)
+                    _read_script(body, script, self._placeholders)
         self._documents.clear()
 
     def _read_body(self, document: _Document, span: slice) -> str:
         body = self._text[span]
         is_literal = self._text[document.span] != document.delimiter
         if not is_literal:
-            reader = _Reader(body, self._shell, self._holes, backticks=self._backticks)
+            reader = _Reader(body, self._shell, self._placeholders, backticks=self._backticks)
             return reader._read_quoted(_Quotes.DOCUMENT, end=r"\Z")
 
         if not (self._can_edit and re.fullmatch(r"\w[\w.-]*", document.delimiter)):
@@ -437,22 +457,24 @@ class _Reader:
             return _UNKNOWN
 
         # The shell expands nothing in this document. Make it one that does, with the rest escaped.
-        if self._holes.within(body):
+        if self._placeholders.within(body):
             self._edits.append((document.span, document.delimiter))
             self._edits.append((span, _escaped(body, "$`")))
         return self._note(body, _Quotes.DOCUMENT)
 
-    # Holes and characters
+    # Placeholders and characters
 
     def _note(self, text: str, quotes: _Quotes, *, follows_backslash: bool = False) -> str:
-        for hole in self._holes.within(text):
-            hole.notes.append(_Note(quotes, self._shell, self._backticks, follows_backslash))
+        for placeholder in self._placeholders.within(text):
+            placeholder.notes.append(_Note(quotes, self._shell, self._backticks, follows_backslash))
         return text
 
     def _leave(self, text: str, reason: str) -> None:
         """Leave the values in a text, because this shell would not expand a reference there."""
-        for hole in self._holes.within(text):
-            hole.require_plain(reason, "Give NAME a value of letters and digits, or move it.")
+        for placeholder in self._placeholders.within(text):
+            placeholder.require_plain(
+                reason, "Give NAME a value of letters and digits, or move it."
+            )
 
     def _has_more(self) -> bool:
         return self._position < len(self._text)

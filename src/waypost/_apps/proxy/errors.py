@@ -216,8 +216,8 @@ def _reason_of(error: OSError, kind: str) -> str:
 class VisitorErrors:
     """Keeps the details of one upstream's errors from the visitors of a site.
 
-    An error names instances, services and identities. A *visitor*, whose request has come through
-    ``--allow-host``, gets only the status and a reference to a line in the log.
+    An error names instances, services and identities. A request that has come through
+    ``--allow-host`` therefore gets only the status and a reference to a line in the log.
 
     Every reference leads to a line, although visitors must not be able to flood the log. Equal
     errors therefore share a line, and those above the limit get the latest one of their type.

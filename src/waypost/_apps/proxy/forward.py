@@ -2,8 +2,8 @@
 
     caller's stream <-> Forwarder <-> Attempt <-> instance's stream
 
-Each request has one ``Forwarder``, which receives its parts (the *upload*). Each instance that is
-tried has one ``Attempt``, which receives the parts of the response (the *download*).
+Each request has one ``Forwarder``, which uploads its parts. Each instance that is tried has one
+``Attempt``, which downloads the parts of the response.
 
 1. The head of the request arrives, and the ``Handler`` starts a ``Call``.
 2. The call picks an instance, and passes an attempt to ``Forwarder.send``.

@@ -1,9 +1,9 @@
 """Finds the address on which the program of ``waypost run`` listens.
 
-A port may have been *chosen* in advance: with ``--port``, or for a program in an application's
-file, with the key ``port`` or else with ``$PORT``. The instance is then registered with that port.
-The program may still listen on another one, behind a proxy or a port mapping, and this module
-returns the address on which it really listens.
+The user may choose the port in advance: with ``--port``, or for a program in an application's file,
+with the key ``port`` or else with ``$PORT``. The instance is then registered with that port. The
+program may still listen on another one, behind a proxy or a port mapping, and this module returns
+the address on which it really listens.
 
 If no port is chosen, the address is guessed, in this order:
 
@@ -13,7 +13,8 @@ If no port is chosen, the address is guessed, in this order:
 4. The previous address, if the server has restarted there.
 5. The program's only open port, apart from those that serve Prometheus metrics.
 
-While a hook says that its server is starting, only the ports of that server count.
+Without a hook, the address comes from a scan of the sockets on which the program's processes
+listen. While a hook says that its server is starting, only the ports of that server count.
 """
 
 import asyncio
@@ -203,8 +204,8 @@ class Found(NamedTuple):
 class AddressFinder:
     """Makes single attempts to find the program's address.
 
-    In all methods, ``stated`` is the address from a hook and ``port`` is the chosen port. Either is
-    None if there is none. A method that finds no address returns a text that says why.
+    In all methods, ``reported`` is the address from a hook and ``port`` is the chosen port. Either
+    is None if there is none. A method that finds no address returns a text that says why.
     """
 
     def __init__(
@@ -226,24 +227,24 @@ class AddressFinder:
         return monotonic() > self._began_s + WARN_S
 
     async def find(
-        self, stated: Listening | None, port: int | None, source: PortSource
+        self, reported: Listening | None, port: int | None, source: PortSource
     ) -> Found | str:
         """Return the program's address, or the reason why there is none yet."""
         if port:
-            return await self._find_chosen(stated, port, source)
-        return await self._guess(stated)
+            return await self._find_chosen(reported, port, source)
+        return await self._guess(reported)
 
     # Without a chosen port
 
-    async def _guess(self, stated: Listening | None) -> Found | str:
+    async def _guess(self, reported: Listening | None) -> Found | str:
         """Apply the five rules in the module's docstring."""
-        if stated is not None and stated.port:
-            return Found(await self._stated_or_port_variable(stated))
+        if reported is not None and reported.port:
+            return Found(await self._reported_or_port_variable(reported))
 
         # A program opens its sockets one by one, so compare two scans.
-        before = await self.open_addresses(stated)
+        before = await self.open_addresses(reported)
         await asyncio.sleep(GUESS_S)
-        addresses = await self.open_addresses(stated) if before else set[Listening]()
+        addresses = await self.open_addresses(reported) if before else set[Listening]()
 
         previous = self._server.listening
         on_port_variable = {address for address in addresses if address.port == port_variable()}
@@ -256,7 +257,7 @@ class AddressFinder:
             ports = sorted({address.port for address in candidates})
             if len(ports) > 1:
                 return f"it has the ports {ports_text(ports)}. Choose one with --port."
-            if addresses and not candidates and not stated:
+            if addresses and not candidates and not reported:
                 return (
                     "it serves only Prometheus metrics. Unless it is still starting, choose a port "
                     "with --port."
@@ -269,7 +270,7 @@ class AddressFinder:
             if await accepts(best):
                 return Found(best)
 
-        if stated:  # A stated address without a port is a Unix socket.
+        if reported:  # A reported address without a port is a Unix socket.
             return UNIX_ONLY
         return (
             f"{_NO_PORT} Unless it is still starting, pass --port. If it serves nothing, omit its "
@@ -284,24 +285,24 @@ class AddressFinder:
             return set()
         return await self.metrics_ports.remove_from(addresses)
 
-    async def _stated_or_port_variable(self, stated: Listening) -> Listening:
+    async def _reported_or_port_variable(self, reported: Listening) -> Listening:
         """Return a hook's address, unless it is uncertain and the program serves on ``$PORT``."""
         port = port_variable()
-        if port is None or self.is_certain(current=stated, stated=stated, port=None):
-            return stated
+        if port is None or self.is_certain(current=reported, reported=reported, port=None):
+            return reported
 
-        best = preferred({stated, *await program_addresses()}, port)
+        best = preferred({reported, *await program_addresses()}, port)
         is_serving = best.port == port and await accepts(best)
-        return best if is_serving else stated
+        return best if is_serving else reported
 
     # With a chosen port
 
     async def _find_chosen(
-        self, stated: Listening | None, port: int, source: PortSource
+        self, reported: Listening | None, port: int, source: PortSource
     ) -> Found | str:
         """Return the address of the socket that serves the chosen port, directly or not."""
-        if stated is not None and stated.port == port:
-            return Found(stated)
+        if reported is not None and reported.port == port:
+            return Found(reported)
 
         # Test the port. If the host to register is not this machine, test it on localhost instead.
         host = self._server.settings.get("host", "")
@@ -309,7 +310,7 @@ class AddressFinder:
         chosen = Listening("" if is_remote_host else host, port)
         is_open = await self._test_chosen(chosen)
 
-        addresses = await self.open_addresses(stated)
+        addresses = await self.open_addresses(reported)
         scanned = preferred(addresses, port) if addresses else None
 
         # The program itself listens on the port.
@@ -320,13 +321,13 @@ class AddressFinder:
 
         # Something else listens on the port, and presumably forwards to the program.
         if is_open:
-            behind_proxy = await _forwarding_target(stated, scanned)
+            behind_proxy = await _forwarding_target(reported, scanned)
             return behind_proxy or self._hidden_socket(port) or _NO_PORT
 
         # A remote host may map the port to the program, as the host of a container does. That
         # cannot be tested from here. A mapping needs a fixed port, so none is assumed for $PORT.
         if is_remote_host and source != "$PORT":
-            return await _forwarding_target(stated, scanned) or _NO_PORT
+            return await _forwarding_target(reported, scanned) or _NO_PORT
 
         return _closed_port_text(chosen, source, others=addresses)
 
@@ -354,12 +355,12 @@ class AddressFinder:
         workers = self._server.in_phase("starting")
         return workers[0] if workers else None
 
-    async def open_addresses(self, stated: Listening | None) -> set[Listening]:
+    async def open_addresses(self, reported: Listening | None) -> set[Listening]:
         """Return the program's addresses, or only the expected ones while a server is starting."""
         addresses = await program_addresses()
 
         worker = self._starting_worker()
-        has_address = stated is not None or self._has_address()
+        has_address = reported is not None or self._has_address()
         if worker is None or has_address:
             return addresses
 
@@ -367,7 +368,7 @@ class AddressFinder:
         expected_ports = {*worker.ports, self._server.settings.get("port")}
         return {address for address in addresses if address.port in expected_ports}
 
-    def is_certain(self, current: Listening, stated: Listening | None, port: int | None) -> bool:
+    def is_certain(self, current: Listening, reported: Listening | None, port: int | None) -> bool:
         """Return True if no socket that the program opens later can be a better choice."""
         if port:
             return current.port == port
@@ -379,13 +380,13 @@ class AddressFinder:
         # Trust only a hook in the program's code. One that ``waypost run`` has added may belong to
         # a helper, such as a metrics exporter.
         server_processes = self._server.selected
-        return current == stated and any(worker.state.is_in_code for worker in server_processes)
+        return current == reported and any(worker.state.is_in_code for worker in server_processes)
 
 
-async def _forwarding_target(stated: Listening | None, scanned: Listening | None) -> Found | None:
+async def _forwarding_target(reported: Listening | None, scanned: Listening | None) -> Found | None:
     """Return the program's socket behind a proxy or a port mapping, if it has one yet."""
-    if stated is not None:
-        return Found(stated)
+    if reported is not None:
+        return Found(reported)
     if scanned is not None and await accepts(scanned):
         return Found(scanned)
     return None

@@ -2,8 +2,8 @@
 
     caller ── mutual TLS ──> inbound proxy ── plaintext ──> program on loopback
 
-The instance is registered with the proxy's address. A *bypass* is a port of the program that other
-machines can reach directly, without mutual TLS.
+The instance is registered with the proxy's address. If other machines can reach a port of the
+program directly, they can bypass mutual TLS.
 
 The proxy listens only while the program does and a certificate exists. Otherwise, a caller that has
 not heard of a stop would send requests that nobody receives.

@@ -46,7 +46,7 @@ _RETRY_SOON_S: Final = PROBE_S
 # The pause between two attempts once the program is late, or while its hook is awaited.
 _RETRY_LATER_S: Final = GUESS_S
 
-# How long the hook of a starting server may take to state the address, before scans begin.
+# How long the hook of a starting server may take to report the address, before scans begin.
 _HOOK_TIMEOUT_S: Final = WARN_S
 
 # How long to wait for the hook's message after a scan has found the address first.
@@ -58,19 +58,19 @@ _OTHER_PORTS_MAX: Final = 10  # The number of other ports to name, which keeps t
 class _Clues(NamedTuple):
     """The facts on which a search is based. The search starts again when they change."""
 
-    stated: Listening | None
+    reported: Listening | None
     port: int | None
 
-    # Whether a server with a hook is starting, and has not stated its address yet.
+    # Whether a server with a hook is starting, and has not reported its address yet.
     is_starting: bool
 
     @property
-    def is_stated_usable(self) -> bool:
-        """Whether a hook has stated a TCP address that has the chosen port, if there is one."""
-        if self.stated is None:
+    def is_reported_usable(self) -> bool:
+        """Whether a hook has reported a TCP address that has the chosen port, if there is one."""
+        if self.reported is None:
             return False
-        is_unix_socket = self.stated.port == 0
-        return not is_unix_socket and self.port in (None, self.stated.port)
+        is_unix_socket = self.reported.port == 0
+        return not is_unix_socket and self.port in (None, self.reported.port)
 
 
 class ProgramServer(ObservedServer):
@@ -83,7 +83,7 @@ class ProgramServer(ObservedServer):
     2. ``_wait_until_outdated`` returns when that socket closes or a better one opens. The task
        then clears ``_found``.
 
-    No task is needed if a hook states an address with the chosen port.
+    No task is needed if a hook reports an address with the chosen port.
 
     Attributes:
         listening: The last address that ``_locate`` has returned, which the base class stores.
@@ -124,16 +124,16 @@ class ProgramServer(ObservedServer):
                 if task is not None:
                     await cancel_and_wait(task)
 
-    def _locate(self, stated: Listening | None) -> Listening | None:
+    def _locate(self, reported: Listening | None) -> Listening | None:
         """Return the address that is known so far, and search again if the clues have changed."""
-        # The hook of a program without a socket, such as a Celery worker, states a placeholder.
-        serves_no_port = stated is not None and stated.port == PLACEHOLDER_PORT
+        # The hook of a program without a socket, such as a Celery worker, reports a placeholder.
+        serves_no_port = reported is not None and reported.port == PLACEHOLDER_PORT
         if serves_no_port and self.port_source == "$PORT":
             # Such a program never opens $PORT, so do not wait for that port.
             self.settings.options.pop("port", None)
 
-        is_starting = stated is None and bool(self.in_phase("starting"))
-        clues = _Clues(stated, self.settings.get("port"), is_starting)
+        is_starting = reported is None and bool(self.in_phase("starting"))
+        clues = _Clues(reported, self.settings.get("port"), is_starting)
         if clues != self._clues:
             self._abandon_search(clues)
             self._begin_search(clues)
@@ -147,9 +147,9 @@ class ProgramServer(ObservedServer):
     def _abandon_search(self, new_clues: _Clues) -> None:
         """Cancel the search, and forget its result if that depended on the old clues."""
         if self._clues is not None and self._found is not None:
-            was_stated = self._found.address == self._clues.stated
+            was_reported = self._found.address == self._clues.reported
             has_port_changed = new_clues.port != self._clues.port
-            if was_stated or has_port_changed:
+            if was_reported or has_port_changed:
                 self._found = None
 
         if self._search is not None:
@@ -157,12 +157,12 @@ class ProgramServer(ObservedServer):
             self._search = None
 
     def _begin_search(self, clues: _Clues) -> None:
-        """Take the stated address if possible, and start a search unless the address is certain."""
+        """Take the reported address if possible, and start a search unless it is certain."""
         self._clues = clues
 
-        if clues.stated is not None and clues.is_stated_usable:
-            if not self._may_be_loading_model(clues.stated):
-                self._found = Found(clues.stated)
+        if clues.reported is not None and clues.is_reported_usable:
+            if not self._may_be_loading_model(clues.reported):
+                self._found = Found(clues.reported)
             if clues.port and self._found is not None:
                 return  # The hook has confirmed the chosen port, so no socket can be better.
 
@@ -186,7 +186,7 @@ class ProgramServer(ObservedServer):
             self.update()
 
     async def _wait_for_hook(self, port: int | None) -> None:
-        """Give the hook of a starting server time to state the address."""
+        """Give the hook of a starting server time to report the address."""
         starting = self.in_phase("starting")[0]
         self.why_waiting = STARTING.format(starting.state.library)
         if port is None:
@@ -200,7 +200,7 @@ class ProgramServer(ObservedServer):
 
     async def _search_once(self, clues: _Clues) -> None:
         """Look for the address, and either store it or pause before the next look."""
-        result = await self._finder.find(clues.stated, clues.port, self.port_source)
+        result = await self._finder.find(clues.reported, clues.port, self.port_source)
 
         if isinstance(result, str):  # The text says why there is no address yet.
             if not clues.is_starting:
@@ -226,7 +226,7 @@ class ProgramServer(ObservedServer):
         the current socket, as in a container, any socket that a scan finds is better.
         """
         current = found.address
-        is_certain = self._finder.is_certain(current, clues.stated, clues.port)
+        is_certain = self._finder.is_certain(current, clues.reported, clues.port)
         needs_scans = found.is_hidden or not is_certain
         can_detect_close = not is_closed(current)
         better_port = clues.port or port_variable()
@@ -250,7 +250,7 @@ class ProgramServer(ObservedServer):
             if has_better_opened or monotonic() >= next_scan_s:
                 scans += 1
                 next_scan_s = monotonic() + _SCANS.wait_ms(scans, jitter=1) / 1000
-                addresses = await self._finder.open_addresses(clues.stated)
+                addresses = await self._finder.open_addresses(clues.reported)
                 ports = {address.port for address in addresses}
 
                 has_become_visible = found.is_hidden and bool(ports)

@@ -5,9 +5,9 @@ the file when it confirms the version again. Nothing stops a program that has no
 
 The program asks the registry for its *standing*: whether a later deploy forbids it to run with this
 confirmation. It asks all nodes, because the nearest one may be stale. A stale node cannot invent a
-later deploy, so "stop" counts from any node. "Go" counts only from a *fresh* node, which has caught
-up with the others. A "stop" is final for the confirmation that was asked about, and says nothing
-about another one.
+later deploy, so "stop" counts from any node. "Go" counts only from a node that has caught up with
+the others (``is_fresh``). A "stop" is final for the confirmation that was asked about, and says
+nothing about another one.
 
 A machine that boots from a copy of the disk has the same confirmation. It is kept from running the
 program if both its name and its id differ (``is_copy``). If only one differs, it could also be the

@@ -41,7 +41,7 @@ Disable = Callable[[pytest.MonkeyPatch], None]
 def supersession(patch: pytest.MonkeyPatch) -> None:
     # The deploy must not wait for a stop either, or it would fail before any harm is done.
     patch.setattr(applications, "supersession_of", lambda *_: None)
-    patch.setattr(Releaser, "await_left_out_machines", lambda *_: iter(()))
+    patch.setattr(Releaser, "await_absent_machines", lambda *_: iter(()))
 
 
 def deploy_numbers(patch: pytest.MonkeyPatch) -> None:

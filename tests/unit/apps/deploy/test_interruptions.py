@@ -107,7 +107,7 @@ def test_moving_data_never_runs_twice(fleet: Fleet) -> None:
 def test_every_interruption_leaves_accepted_versions_and_converges(
     fleet: Fleet, fault: str
 ) -> None:
-    shop = SHOP + service("ads", "m2", calls=["api"])  # It is in one wave with web.
+    shop = SHOP + service("ads", "m2", calls=["api"])  # It starts together with web.
     fleet.m2.grants = "ads", "api", "db", "mail", "migrate", "report", "web"
     fleet.install("r1", shop + database())
     record = fleet.registry.record

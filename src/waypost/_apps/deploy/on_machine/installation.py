@@ -4,7 +4,7 @@ A unit begins on trial, may be accepted, and ends as a leftover. Each deploy beg
 leftovers, so an interrupted deploy needs no other repair. A target is never a leftover.
 
 The old units normally keep running during a trial. If both versions would use the same data or the
-same port, systemd stops the old units first. Those units are then *displaced*.
+same port, systemd stops the old units first.
 
 Only the units of a one-time job have a ``job_key``. Such a unit stores its success on disk
 (``successes``), and a trial that finds its success there is done without a run.
@@ -110,7 +110,7 @@ class Installation:
         # Whether a prepared trial has changed a file that systemd may have read.
         self._needs_reload = False
 
-        self._displaced = set[str]()
+        self._rivals = set[str]()  # The old units that systemd stops for the trials.
 
         # The trials that have ended with an acceptance, by program.
         self._acceptances = dict[str, _Acceptance]()
@@ -319,18 +319,18 @@ class Installation:
         described = self._describe_version(name, version, before, job_key)
         old_units = [] if before is None else self._files.booted_units(name, before)
 
-        displaced = list[str]()
+        rivals = list[str]()
         if not _only_scales(before, version):
             self._settings.save_files(name, version)
             if self._must_stop_first(name, before):
-                displaced = old_units
-                self._displaced.update(displaced)
+                rivals = old_units
+                self._rivals.update(rivals)
 
         self._extend_stop_timeout(name, old_units)
 
         candidate = _Candidate(described, units={})
         self._trials[name] = candidate
-        self._write_trial_units(name, candidate, old_units=old_units, displaced=displaced)
+        self._write_trial_units(name, candidate, old_units=old_units, rivals=rivals)
         self._prepared.append(name)
 
     def _describe_version(
@@ -385,7 +385,7 @@ class Installation:
                 self._needs_reload = True
 
     def _write_trial_units(
-        self, name: str, candidate: _Candidate, *, old_units: list[str], displaced: list[str]
+        self, name: str, candidate: _Candidate, *, old_units: list[str], rivals: list[str]
     ) -> None:
         """Write the units that are not among ``old_units``, and add them to ``candidate``."""
         described = candidate.described
@@ -404,7 +404,7 @@ class Installation:
 
                 spec = self._settings.unit_spec(name, described, unit, number)
                 candidate.units[unit] = spec
-                text = units.service_text(spec, is_trial=True, rivals=displaced)
+                text = units.service_text(spec, is_trial=True, rivals=rivals)
                 self.state.store_program(spec.mark)
                 if described.runs_once:
                     self.state.successes.expect(unit, spec.mark)
@@ -450,7 +450,7 @@ class Installation:
         return excerpt_of(host.journal_lines(unit, SEARCHED_LINES))
 
     def _statuses_of(self, names: Collection[str]) -> dict[str, Trial]:
-        self._report_kills(states_of(self._displaced_units()))
+        self._report_kills(states_of(self._remaining_rivals()))
 
         states = states_of(unit for name in names for unit in self._trials[name].units)
         return {name: self._status_from(name, states) for name in names}
@@ -472,9 +472,9 @@ class Installation:
         are_active = all(state.is_active for state in states.values())
         return Trial("running" if are_active else "waiting")
 
-    def _displaced_units(self) -> set[str]:
-        """Return the displaced units that have not been deleted."""
-        return {unit for unit in self._displaced if (self._files.directory / unit).exists()}
+    def _remaining_rivals(self) -> set[str]:
+        """Return the old units that were stopped for a trial, and have not been deleted."""
+        return {unit for unit in self._rivals if (self._files.directory / unit).exists()}
 
     # Accepting a trial
 
@@ -585,7 +585,7 @@ class Installation:
         self.accepted.start(self.accepted.undamaged_versions(names))
 
         # The old units that had to stop for a trial run again, even if their folder has changed.
-        systemctl("start", sorted(self._displaced_units()), check=False)
+        systemctl("start", sorted(self._remaining_rivals()), check=False)
 
     def remove_remains(self) -> None:
         """Delete the last units, saved files and tokens, once all programs have been removed."""

@@ -441,7 +441,7 @@ def _require_variables(release: ReleaseFolder, shipped: Shipped) -> None:
     """Keep a program that has moved here from getting the default of a variable that is set."""
     unsent = set(shipped.names).difference(shipped.variables)
     for name in release.programs:
-        program = release.configuration.programs[release.declared_names[name]]
+        program = release.configuration.programs[release.full_names[name]]
         if lacking := sorted(program.variable_names & unsent):
             raise Rejected(f"This machine lacks {', '.join(lacking)} for {name}. Add --env-file.")
 

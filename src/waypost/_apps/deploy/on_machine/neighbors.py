@@ -1,12 +1,12 @@
 """Keeps the programs of a machine away from each other's private ports, with one nftables table.
 
-A program's *private ports* are those of its proxy, and its own port if it is enforced. Its
-*neighbors* are the users of the machine's other deployed programs. The units' marks name the ports,
-so the rules exist before a program starts. A proxy could not refuse neighbors by itself, because
-Linux forgets the user of a socket that has sent its data and closed.
+The ports of a program's proxy are private, and so is its own port if mutual TLS is enforced. The
+rules block the users of the machine's other deployed programs. The units' marks name the ports, so
+the rules exist before a program starts. A proxy could not refuse neighbors by itself, because Linux
+forgets the user of a socket that has sent its data and closed.
 
-The *guard* is a unit that loads the rules before the programs of a boot start, and again when a
-reload of the firewall has removed or changed them. It runs no code of Waypost or of a release.
+The unit ``_GUARD`` loads the rules before the programs of a boot start, and again when a reload of
+the firewall has removed or changed them. It runs no code of Waypost or of a release.
 """
 
 import re

@@ -1,7 +1,7 @@
 """The requests of a deploy to the registry, which the lead sends as an admin.
 
-To *apply* a set of entries makes them the source's only entries. A deploy applies these sets, which
-``stages`` computes:
+As with ``waypost apply``, applying a set of entries makes them the source's only entries. A deploy
+applies these sets, which ``stages`` computes:
 
 1. ``prepare``, before any program starts: the stored entries, plus those that the new programs
    need. The old and the new release both work with them. It also enforces mutual TLS for the new
@@ -82,16 +82,16 @@ def secret_for(server: str, purpose: str, source: str) -> str:
 class DeployRegistry:
     """Applies a release's file to the registry, and judges the new versions of its services.
 
-    An argument ``name`` is a program's name in the file. Its *declared name*, which the registry
-    uses, also includes the namespace.
+    An argument ``name`` is a program's name in the file. The registry uses its full name, which
+    includes the namespace.
     """
 
     def __init__(self, server: str, release: ReleaseFolder) -> None:
         self._server = server
         self._release = release
-        self._declared_names = release.declared_names
-        # The declared name of each program, by the name of its identity.
-        self._by_identity = self._identities_of(release.declared_names)
+        self._full_names = release.full_names
+        # The full name of each program, by the name of its identity.
+        self._by_identity = self._identities_of(release.full_names)
 
         self._file_entries = {
             key: written.entry for key, written in release.configuration.entries.items()
@@ -123,11 +123,11 @@ class DeployRegistry:
 
         self._stored_entries = self._own_entries(exported)
         for name in without_mtls:
-            await _refuse_enforced_mtls(self._server, self._declared_names[name])
+            await _refuse_enforced_mtls(self._server, self._full_names[name])
 
         async with self._connect() as registry:
             for name, versions in rejected_versions.items():
-                await _refuse_rejected(registry, name, self._declared_names[name], versions)
+                await _refuse_rejected(registry, name, self._full_names[name], versions)
 
         command = self._command(self._file_entries)
         return list(differences.as_lines(command, difference, is_done=False))
@@ -198,7 +198,7 @@ class DeployRegistry:
         """Return the shares of the versions, for each of the file's services that has a split."""
         shares = dict[str, dict[str, float]]()
         async with self._connect() as registry:
-            for name, service in self._declared_names.items():  # A list of all may be cut short.
+            for name, service in self._full_names.items():  # A list of all may be cut short.
                 for split in (await registry.splits(service)).splits:
                     if split.shares:
                         shares[name] = dict(split.shares)
@@ -208,9 +208,9 @@ class DeployRegistry:
         """Replace a service's split, or end it if there are no shares."""
         async with self._connect() as registry:
             if shares:
-                await registry.split(self._declared_names[name], shares)
+                await registry.split(self._full_names[name], shares)
             else:
-                await registry.remove_split(self._declared_names[name])
+                await registry.remove_split(self._full_names[name])
 
     # Judging the new versions
 
@@ -221,7 +221,7 @@ class DeployRegistry:
             True if the version needs ``restart_rollout``. The caller must first wait until the
             clients have reported their last calls to the earlier canary.
         """
-        service = self._declared_names[name]
+        service = self._full_names[name]
         async with self._connect() as registry:
             if is_canary:
                 return await rollouts.prepare_canary(registry, service, version)
@@ -232,11 +232,11 @@ class DeployRegistry:
     async def restart_rollout(self, name: str, version: str) -> None:
         """Give a version whose attempt was forgotten another canary."""
         async with self._connect() as registry:
-            await registry.start_rollout(self._declared_names[name], version)
+            await registry.start_rollout(self._full_names[name], version)
 
     async def verdict(self, name: str, version: str, ids: Sequence[str]) -> Verdict:
         """Judge the instances with the given ids, or else any instance of the version."""
-        service = self._declared_names[name]
+        service = self._full_names[name]
         try:
             async with self._connect() as registry:
                 verdict = await rollouts.verdict_on(registry, service, version, ids)
@@ -249,27 +249,27 @@ class DeployRegistry:
         """Return a service's latest calls, or None if the node is unavailable."""
         try:
             async with self._connect() as registry:
-                return await rollouts.recent_calls(registry, self._declared_names[name])
+                return await rollouts.recent_calls(registry, self._full_names[name])
         except WaypostError:
             return None
 
     async def abort(self, name: str, version: str) -> None:
         """End the rollout of a version that has failed in a way that the registry cannot see."""
         async with self._connect() as registry:
-            rollout = await rollouts.rollout_of(registry, self._declared_names[name], version)
+            rollout = await rollouts.rollout_of(registry, self._full_names[name], version)
             if rollout is not None and rollout.is_active:
                 await registry.abort_rollout(rollout.service)
 
     async def cancel(self, name: str, version: str) -> None:
         """End a version's rollout without a verdict, so that its next start is a canary again."""
         async with self._connect() as registry:
-            await rollouts.cancel(registry, self._declared_names[name], version)
+            await rollouts.cancel(registry, self._full_names[name], version)
 
     # Applying the entries
 
     async def prepare(self, canaries: Collection[str]) -> None:
         """Add the entries that the new programs need, and take none away."""
-        judged = [self._declared_names[name] for name in canaries]
+        judged = [self._full_names[name] for name in canaries]
         entries = stages.before_release(
             self._stored_entries, self._file_entries, self._by_identity, judged
         )
@@ -289,7 +289,7 @@ class DeployRegistry:
         programs = record.programs.values() if record else ()
         accepted = {program.service for program in programs if program.machines}
 
-        for service in sorted(set(self._declared_names.values()) - accepted):
+        for service in sorted(set(self._full_names.values()) - accepted):
             entry = self._file_entries.get(("services", service))
             if not isinstance(entry, DeclaredService) or entry.mtls != "enforced":
                 continue
@@ -333,7 +333,7 @@ class DeployRegistry:
 
     async def _forget_outdated_failures(self, job_versions: Mapping[str, Sequence[str]]) -> None:
         """Make the registry forget a job's runs if all its failures are of outdated versions."""
-        kept_versions = {self._declared_names[name]: job_versions[name] for name in job_versions}
+        kept_versions = {self._full_names[name]: job_versions[name] for name in job_versions}
         async with self._connect() as registry:
             jobs = await core_of(registry).programs()
 
@@ -425,8 +425,8 @@ class DeployRegistry:
                     await forget_crash(registry, service, details.crashed_id)
 
     def _identities_of(self, names: Collection[str]) -> dict[str, str]:
-        """Return the declared names of some programs of the file, by their identities."""
-        services = [service for name, service in self._declared_names.items() if name in names]
+        """Return the full names of some programs of the file, by their identities."""
+        services = [service for name, service in self._full_names.items() if name in names]
         return {identity_of(service): service for service in services}
 
     # Requests
@@ -488,11 +488,11 @@ def _apply_command_line(release: ReleaseFolder) -> str:
 
 def _refuse_foreign_names(release: ReleaseFolder, difference: ConfigurationResult) -> None:
     """Raise ``Rejected`` if another source has a program's entry, even an equal one."""
-    declared_names = release.declared_names.values()
+    full_names = release.full_names.values()
     identities = release.identities.values()
 
     for change in difference.changes:
-        is_of_program = change.name in declared_names and change.kind in NAMED_KINDS
+        is_of_program = change.name in full_names and change.kind in NAMED_KINDS
         is_identity = change.name in identities and change.kind == "identities"
         if change.owner is None or not (is_of_program or is_identity):
             continue

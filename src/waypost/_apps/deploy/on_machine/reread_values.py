@@ -1,8 +1,8 @@
 """Refuses a deploy in which a working secret would change only because Waypost has changed.
 
 Earlier builds read a user's ``.env`` with python-dotenv's grammar, which gives another value for
-some lines with ``$`` or a backslash. A version has a *grammar mark*, an empty file, once a deploy
-has read its values with today's grammar.
+some lines with ``$`` or a backslash. Once a deploy has read a version's values with today's
+grammar, it creates an empty file that says so.
 """
 
 from collections.abc import Iterable, Iterator
@@ -24,7 +24,7 @@ _MARK_SUFFIX: Final = "grammar"
 
 
 def mark(state: MachineState, name: str, version: str) -> None:
-    """Give a version of a program its grammar mark."""
+    """Note that the values of a program's version were read with today's grammar."""
     file = state.saved_file(name, version, _MARK_SUFFIX)
     if not file.exists():
         systemd_host.write_file(file, "", 0o600)

@@ -1,8 +1,8 @@
 """The registry requests with which a deploy follows, judges and ends the rollouts of its services.
 
-An *aborted* rollout rejects the version, whereas a *canceled* one leaves it without a verdict. A
-*promotion* accepts it at once. A drained instance gets no calls that could be compared, so it only
-has to pass its checks.
+A deploy can abort a rollout to reject the version, cancel it to give no verdict, or promote the
+version at once. A drained instance gets no calls that could be compared, so it only has to pass its
+checks.
 """
 
 import asyncio

@@ -8,7 +8,7 @@ these arguments:
 
 - ``stored``: The application's entries in the registry before the deploy.
 - ``file``: The entries in the new release's services.toml.
-- ``programs``: The declared name of each program, by the name of its identity.
+- ``programs``: The full name of each program, by the name of its identity.
 """
 
 from collections.abc import Collection, Mapping
@@ -35,7 +35,7 @@ def before_release(
     """Return the entries to apply before the first new program starts.
 
     They add the programs, their grants, and the rollout plans by which new versions are judged.
-    ``canaries`` has the declared names of the services whose new version is a canary.
+    ``canaries`` has the full names of the services whose new version is a canary.
     """
     entries = with_programs(stored, file, programs)
     _prepare_new_programs(entries, stored, file, programs.values(), canaries)
@@ -47,12 +47,12 @@ def _prepare_new_programs(
     entries: Entries,
     stored: Entries,
     file: Entries,
-    declared_names: Collection[str],
+    full_names: Collection[str],
     canaries: Collection[str],
 ) -> None:
     """Give the services in ``entries`` their new rollout plans, and let new programs be absent."""
     for (kind, name), new in file.items():
-        if name not in declared_names or not isinstance(new, DeclaredService | DeclaredWorker):
+        if name not in full_names or not isinstance(new, DeclaredService | DeclaredWorker):
             continue
 
         entry = entries[kind, name]

@@ -64,7 +64,7 @@ class ReleaseFolder(NamedTuple):
     text: str  # The contents of the file.
     configuration: Configuration
     specs: dict[str, ProgramSpec]
-    declared_names: dict[str, str]  # The name under which each program is declared.
+    full_names: dict[str, str]  # Each program's name with its namespace.
     programs: dict[str, LocalProgram]  # The programs that the file places on this machine.
     # All variables in `.env` or in the file of the environment, or else the shipped ones.
     env_variables: Environment
@@ -86,7 +86,7 @@ class ReleaseFolder(NamedTuple):
 
     @property
     def identities(self) -> dict[str, str]:
-        return {name: identity_of(full_name) for name, full_name in self.declared_names.items()}
+        return {name: identity_of(full_name) for name, full_name in self.full_names.items()}
 
     @property
     def unused_variables(self) -> tuple[str, ...]:
@@ -155,13 +155,13 @@ def read_release(
             variables = variables_of(folder, python_folder, account, written)
             programs[name] = _checked(written, configuration, variables, port_claims)
 
-    declared_names = {name: full_name for full_name, name in names.items()}
+    full_names = {name: full_name for full_name, name in names.items()}
     return ReleaseFolder(
         path=folder,
         text=text,
         configuration=configuration,
         specs=specs,
-        declared_names=declared_names,
+        full_names=full_names,
         programs=programs,
         env_variables=env_variables,
         python_folder=python_folder,
@@ -227,13 +227,13 @@ def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -
         has_mtls="mtls" in program.options,
         has_host="host" in program.options,
         has_data_folder=has_data_folder,
-        exposed=_exposed_services(program, release.declared_names[name]),
+        exposed=_exposed_services(program, release.full_names[name]),
     )
 
 
-def _exposed_services(program: LocalProgram, declared_name: str) -> tuple[str, ...]:
+def _exposed_services(program: LocalProgram, full_name: str) -> tuple[str, ...]:
     """Return the services behind a program's private ports, unless the machine can close those."""
-    services = {declared_name} if program.mtls == "enforced" else set[str]()
+    services = {full_name} if program.mtls == "enforced" else set[str]()
     for key, defaults in program.upstream_services.items():
         if key not in program.outside:
             names = services_in(program.upstreams.get(key, "")) or defaults

@@ -1,12 +1,12 @@
 """The writable folders that a unit mounts over paths of its read-only release.
 
-A program's table can name two kinds of such paths. A *volume* outlives releases, and programs can
-share it. A *temporary* path belongs to one replica.
+The paths under a table's key ``volumes`` outlive releases, and programs can share them. Those under
+``temporary`` belong to one replica.
 
 Programs that share a volume run as one user. A common group would not be enough, because programs
 create files with mode 600, which only their user can read. That user belongs to the volume instead
 of a program, so no file changes its owner when a program joins or leaves, or in a rollback. If a
-program names several volumes, they all need the same user, and are called *linked*.
+program names several volumes, they all need the same user (``linked_volumes``).
 
 A program controls everything inside these folders, and could plant a symbolic link to a file of the
 system. This module runs as root, so it never reads or writes a file inside them. It only tests

@@ -7,8 +7,7 @@ A deploy makes calls, whereas these commands stream in both directions. Each fra
   ``Output`` flow until the machine sends ``Exit``.
 - ``waypost logs`` sends a ``LogQuery``, and receives ``LogLines`` messages and ``CaughtUp``.
 
-The *client* is the ``waypost`` process that the user runs. The machine ends its work when the
-client's heartbeats stop.
+The machine ends its work when the heartbeats of its client, the user's ``waypost``, stop.
 
 The messages after ``Enter`` reach a program's unit, which keeps the build that deployed it, and
 sends no greeting. Their encoding must therefore stay as it is.

@@ -8,7 +8,7 @@ takes the third:
 3. ``schedule`` lets the steps take turns. ``procedures`` performs each, and ``record_writer``
    records it.
 
-A machine is *absent*, or *left out*, if the record gives it programs, but it is not in this deploy.
+A machine is *absent* if the record gives it programs, but it is not in this deploy.
 
 A one-time job runs once for each *job key*, which is its version or else the release folder and
 the round (``job_rounds``). ``record.successes[job][key]`` lists the machines on which it succeeded.

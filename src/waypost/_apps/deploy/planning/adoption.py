@@ -1,8 +1,8 @@
 """Gives a deploy the history from before the application had a record. This performs no I/O.
 
 The deploys of format 1 kept their history on the machines, which report it as an ``Inheritance``
-(see ``migration``). The first deploy of a later build *adopts* the application: its versions keep
-their names, and its jobs do not run again.
+(see ``migration``). The first deploy of a later build takes that history over, so the versions keep
+their names, and the jobs do not run again.
 """
 
 from collections.abc import Collection

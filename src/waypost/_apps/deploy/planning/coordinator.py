@@ -187,7 +187,7 @@ class Deploy:
 
     def _final_check(self) -> tuple[bool, bool]:
         """Return whether all programs work, and whether the release is free of blame."""
-        faulty = self._schedule.wait_for(self._releaser.check_doubtful())
+        faulty = self._schedule.wait_for(self._releaser.recheck_unchanged())
         faulty |= self._schedule.wait_for(self._releaser.calls.check_accepted())
         crashed = self._releaser.check_started()
         has_passed = not crashed and faulty <= self._unhealthy_before
@@ -230,13 +230,13 @@ class Deploy:
         return True
 
     def _end_absent_machines(self) -> None:
-        """End the tokens on the machines that are left out, once their programs have drained."""
+        """End the tokens on the absent machines, once their programs have drained."""
         programs = self._writer.record.programs
         retired = [name for name, program in programs.items() if program.retired]
         if not retired:
             return
 
-        if late := self._schedule.wait_for(self._releaser.await_left_out_machines(retired)):
+        if late := self._schedule.wait_for(self._releaser.await_absent_machines(retired)):
             self._reporter.warning(f"Some programs have not stopped yet on {listed(late)}.")
         self._writer.end_tokens(retired)
 

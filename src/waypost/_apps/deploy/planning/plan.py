@@ -265,8 +265,8 @@ class _Planner:
     def _with_versions(self, step: Step) -> Step:
         """Set the version for each machine.
 
-        If a version would stay, but the files in its folder have changed, the program is
-        *relocated*: its version gets a new name, so that it starts from this release's folder.
+        If a version would stay, but the files in its folder have changed, it gets a new name, so
+        that the program starts from this release's folder.
         """
         recorded = self.record.programs.get(step.name)
         relocations = recorded.relocations if recorded else 0

@@ -6,8 +6,8 @@ a new caller would meet another machine's old callee, and a good release would b
 A procedure starts the trials, watches them, and accepts them. Each method that returns ``Waiting``
 yields whenever it has to wait, so that ``schedule`` can give other steps a turn.
 
-The replicas on a step's ``unchanged`` machines are only checked. If they are unhealthy, the step is
-*doubtful*, and is checked again at the end of the deploy.
+The replicas on a step's ``unchanged`` machines are only checked. If they are unhealthy, they are
+checked again at the end of the deploy.
 """
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -75,10 +75,10 @@ class Releaser:
         self._unannounced = list[tuple[Step, Sequence[str]]]()
         # The trials on each machine, which one request has fetched for all steps of a turn.
         self._polled = dict[str, dict[str, Trial]]()
-        # The services that have passed their trials, and wait for the rest of their wave.
+        # The services that have passed their trials, and wait to be accepted together.
         self._passed = dict[str, _Passed]()
         # The steps whose unchanged replicas were unhealthy, and get a second check at the end.
-        self._doubtful = list[Step]()
+        self._to_recheck = list[Step]()
 
     def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
@@ -124,7 +124,7 @@ class Releaser:
             with suppress(WaypostError):
                 yield from self._await_drain(program, machines)
 
-    def await_left_out_machines(self, names: Collection[str]) -> Waiting[list[str]]:
+    def await_absent_machines(self, names: Collection[str]) -> Waiting[list[str]]:
         """Wait for some programs to stop on the machines that the deploy leaves out.
 
         Return the machines on which any of them still runs after the timeout.
@@ -150,13 +150,13 @@ class Releaser:
                 yield None
 
     def _still_running(self, names: Collection[str]) -> list[str]:
-        """Return the machines that are left out, and still run any of some programs."""
-        left_out = self._writer.stopping  # Those that were still running when the deploy began.
-        if not left_out:
+        """Return the absent machines that still run any of some programs."""
+        absent = self._writer.stopping  # Those that were still running when the deploy began.
+        if not absent:
             return []
 
         alive = self._fleet.lead.read_record().alive
-        stopping = sorted(left_out & alive.keys())
+        stopping = sorted(absent & alive.keys())
         return [machine for machine in stopping if not set(names).isdisjoint(alive[machine])]
 
     # The four kinds of program
@@ -192,34 +192,34 @@ class Releaser:
         if step.changing:
             self._passed[step.name] = step, verdicts
             yield GATHER
-            if step.name in self._passed:  # The first step to continue accepts the whole wave.
-                self._accept_services(self._take_wave(step))
+            if step.name in self._passed:  # The first step to continue accepts all that passed.
+                self._accept_services(self._take_passed(step))
         else:
             self._accept_services([(step, verdicts)])
         self.splits.share_among(step, set(step.versions.values()))
         yield from self._check_unchanged(step)
 
-    def _take_wave(self, first: Step) -> list[_Passed]:
+    def _take_passed(self, first: Step) -> list[_Passed]:
         """Return the services to accept now. One that has crashed fails in its own turn."""
         self._require_no_crash(first)
         others = [step for step, _ in self._passed.values() if step is not first]
-        wave = first, *self._without_crash(others)
-        return [self._passed.pop(step.name) for step in wave]
+        passed = first, *self._without_crash(others)
+        return [self._passed.pop(step.name) for step in passed]
 
-    def _accept_services(self, wave: Sequence[_Passed]) -> None:
+    def _accept_services(self, passed: Sequence[_Passed]) -> None:
         """Accept some services on all their machines, and report them.
 
         This never yields, so another step cannot fail while only some of the machines have accepted
         a version.
         """
-        steps = [step for step, _ in wave]
+        steps = [step for step, _ in passed]
         for step in steps:
             if step.has_data:  # Remove it first, so that an interruption cannot leave it twice.
                 self._remove_from_old_machines(step)
 
         self._accept_everywhere(steps)
 
-        for step, verdicts in wave:
+        for step, verdicts in passed:
             if not step.has_data:  # Remove it last, so that an interruption leaves it somewhere.
                 self._remove_from_old_machines(step)
             self._report_service(step, verdicts)
@@ -303,7 +303,7 @@ class Releaser:
         """Start the trial of a version, and return the ids of its instances on each machine."""
         if not step.runs_once:
             self._unannounced.append((step, batch))
-            yield GATHER  # The first step to continue records the trials of the whole wave.
+            yield GATHER  # The first step to continue records the trials of all gathered steps.
             self._writer.announce_trials(self._unannounced)
             self._unannounced.clear()
 
@@ -314,7 +314,7 @@ class Releaser:
             instance_ids[machine] = self._context.instance_ids(step, machine)
 
         if not step.runs_once:  # A withdrawal relies on a prepared job having started.
-            yield GATHER  # The first step to continue starts the trials of the whole wave.
+            yield GATHER  # The first step to continue starts the trials of all gathered steps.
         for machine in batch:
             self._fleet.machines[machine].start()
 
@@ -376,10 +376,10 @@ class Releaser:
         if step.has_data:
             # Forbid it there in the record too, so that it stays stopped even after a boot.
             self._writer.retire_old_machines(step)
-            yield from self._stop_on_left_out_machines(step)
+            yield from self._stop_on_absent_machines(step)
 
-    def _stop_on_left_out_machines(self, step: Step) -> Waiting[None]:
-        """Wait for a program with data to stop on the machines that are left out, or fail.
+    def _stop_on_absent_machines(self, step: Step) -> Waiting[None]:
+        """Wait for a program with data to stop on the absent machines, or fail.
 
         The deploy cannot reach those machines. The program stops there by itself when it sees the
         record, and must have done so before it starts anywhere else.
@@ -389,7 +389,7 @@ class Releaser:
         if not (will_start and may_run_elsewhere):
             return
 
-        late = yield from self.await_left_out_machines([step.name])
+        late = yield from self.await_absent_machines([step.name])
         self._writer.end_tokens([step.name])  # This also cuts off a program that has not stopped.
         if late:
             why = (
@@ -598,7 +598,7 @@ class Releaser:
     # Watching the accepted versions
 
     def _check_unchanged(self, step: Step) -> Waiting[None]:
-        """Report the unchanged replicas if they are healthy, or leave them to ``check_doubtful``.
+        """Report the unchanged replicas if healthy, or leave them to ``recheck_unchanged``.
 
         Unhealthy replicas are no failure yet, because a later step may repair a service that they
         call. The deploy waits for them now only if a later step needs them, and they may recover.
@@ -612,7 +612,7 @@ class Releaser:
             obstacle = self._obstacle_of(step)
 
         if obstacle:
-            self._doubtful.append(step)
+            self._to_recheck.append(step)
         else:
             self._report_kept(step)
 
@@ -626,12 +626,12 @@ class Releaser:
                 unhealthy.add(step.name)
         return unhealthy
 
-    def check_doubtful(self) -> Waiting[set[str]]:
+    def recheck_unchanged(self) -> Waiting[set[str]]:
         """Return the unchanged programs that are unhealthy, now that the others are new."""
         began_s = self._clock.now()
 
         unhealthy = set[str]()
-        for step in self._doubtful:
+        for step in self._to_recheck:
             obstacle = yield from self._await_unchanged(step, began_s)
             if obstacle:
                 unhealthy.add(step.name)

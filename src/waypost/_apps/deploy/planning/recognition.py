@@ -1,10 +1,10 @@
 """Recognizes a machine whose programs were deployed under another name.
 
-Such a machine was *renamed* if the record has its id under the other name, and neither a machine of
+Such a machine was renamed if the record has its id under the other name, and neither a machine of
 this deploy nor a live one elsewhere has that name. The record then gets the new name, and the
 programs keep running.
 
-Any other is a *copied machine*, as of a disk or a template. Its units and tokens belong to the
+Otherwise, the machine is a copy, as of a disk or a template. Its units and tokens belong to the
 original, so the deploy removes them, and treats it as a new machine that happens to have some data
 folders.
 """

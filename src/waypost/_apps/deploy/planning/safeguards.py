@@ -285,7 +285,7 @@ def _current_folders(record: ApplicationRecord, installed: Collection[str]) -> l
 
 
 def removed_services(plan: Plan) -> list[str]:
-    """Return the declared names of the services that run now, and that the plan ends."""
+    """Return the full names of the services that run now, and that the plan ends."""
     services = list[str]()
     for step in plan.steps:
         recorded = plan.record.programs.get(step.name)

@@ -12,7 +12,7 @@ from waypost._apps.deploy.planning.plan import Plan
 from waypost._apps.deploy.planning.step import Step
 
 # A step yields this to continue without a pause, once the other steps have had their turn. The
-# steps that gather in the same turn form a wave, and can share a slow request to a machine.
+# steps that gather in the same turn can share a slow request to a machine.
 GATHER: Final = "gather"
 
 # A procedure that yields whenever it has to wait, and then returns a result.

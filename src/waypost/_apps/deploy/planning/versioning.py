@@ -5,9 +5,9 @@ that name changes. The hash covers the program's definition, but not its code, b
 may have built its own. Changed code is noticed in one of two ways:
 
 - Normally, the definition includes the release folder, and the hash includes its revision.
-- A program is *pinned* if the application's file sets its ``version``. It then keeps running from
-  its old folder when a new release arrives. If the files in that old folder change, the deploy
-  counts a *relocation*, and the hash includes that count instead of the revision.
+- If the application's file pins a program's ``version``, the program keeps running from its old
+  folder when a new release arrives. Instead of the revision, the hash then includes the number of
+  times that the files in its old folder have changed (``relocations``).
 """
 
 import hashlib

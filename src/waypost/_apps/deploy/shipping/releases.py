@@ -1,9 +1,9 @@
 """Creates and deletes the folders of an application's shipped releases on this machine.
 
-A *folder claim* is a file in the application's state, which says that Waypost has created a folder.
-It is durable before the folder exists, and is deleted after it. A folder without a claim is never
-used or deleted. The claim also says whether the release is *complete*, which it is only while all
-its files are on the disk. Any other release is deleted, and never continued.
+A *claim* is a file in the application's state, which says that Waypost has created a folder. It is
+durable before the folder exists, and is deleted after it. A folder without a claim is never used or
+deleted. The claim also says whether all of the release's files are on the disk. An incomplete
+release is deleted, and never continued.
 
 The requests of a copy are ``begin``, ``offer``, ``write`` and ``finish``, in that order. They trust
 no path and no contents.

@@ -1,7 +1,7 @@
 """Chooses the files of a project that make up a release.
 
-A path is *vouched for* if Git tracks it, if ``include`` names it, or if it is ``services.toml``.
-Any other path is left out if it looks like a secret or like the laptop's installed libraries.
+A path that looks like a secret or like the laptop's installed libraries is left out, unless Git
+tracks it, ``include`` names it, or it is ``services.toml``.
 
 Paths are bytes, because a name need not be UTF-8, and because ``Path`` would take longer than
 reading a small file. No link is ever followed.
@@ -120,7 +120,7 @@ def _pattern_of(env_files: Sequence[Path]) -> re.Pattern[bytes]:
 
 
 class _Rule(NamedTuple):
-    """What is left out among paths that are not vouched for, besides variables and data."""
+    """What is left out unless it is tracked or included, besides variables and data."""
 
     libraries: bool = True
     private: bool = True
@@ -350,7 +350,7 @@ class _Selector:
             )
 
     def _leaves_out(self, path: bytes, status: os.stat_result, rule: _Rule) -> bool:
-        """Apply a rule to a path that is not vouched for, and note the path if it is left out."""
+        """Apply a rule to a path that is not tracked or included, and note it if it is left out."""
         reason = rule.reason_against(path, status.st_mode)
         if reason is None and not stat.S_ISDIR(status.st_mode) and self._may_be_copy(path):
             reason = "name"

@@ -1,7 +1,7 @@
 """The variables of an application that is deployed with ``--from``, and who may have which.
 
 They belong to the application, and not to a release. A machine stores its share of each
-``--env-file`` under that file's *hash*. The record names the hash that is in force, so one write
+``--env-file`` under the hash of that file. The record names the hash that is in force, so one write
 at the end of a deploy replaces the variables on all machines, and shows who has missed the change.
 The programs that a failed deploy has replaced keep its values, which only their saved files have.
 """

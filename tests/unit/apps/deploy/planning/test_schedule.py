@@ -50,7 +50,7 @@ def test_wave_shares_one_start_and_needs_no_reload_for_it(fleet: Fleet) -> None:
         "shop-api@r2-1.service shop-ads@r2-1.service",
         "shop-web@r2-1.service",
     ]
-    assert operations.count("systemctl daemon-reload") == 4  # Two waves and two cleanups.
+    assert operations.count("systemctl daemon-reload") == 4  # Two joint starts and two cleanups.
 
 
 def test_wave_is_accepted_without_a_service_that_has_just_crashed(fleet: Fleet) -> None:
