@@ -77,6 +77,9 @@ def build_features(
     ExpiredPorts(node, reachability).attach()
     TakeoverGuard(node, dialer.policy).attach()
 
+    agents = AgentOperations(registry, checks)
+    agents.attach()
+
     issuers = TrustedIssuers(node)
     identities = IdentityOperations(registry, issuers)
     protection = ServiceProtection(registry)
@@ -121,7 +124,7 @@ def build_features(
         config=config,
         checks=checks,
         check_runner=check_runner,
-        agents=AgentOperations(registry, checks),
+        agents=agents,
         reachability=reachability,
         standings=standings,
         identities=identities,

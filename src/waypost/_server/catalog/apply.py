@@ -92,9 +92,10 @@ def _apply_entry(catalog: Catalog, index: int, batch: LogBatch) -> Applied:
     if catalog.identities.revision and batch.wall_ms and wall_before_ms:
         token_expiry.follow_clock(catalog, before_ms, wall_before_ms)
 
-    # The service table records its changes directly in this entry's results.
+    # These tables record their changes directly in this entry's results.
     catalog.services.changes = entry.changes
     catalog.services.changed = applied.changed
+    catalog.checks.changes = applied.checks
 
     # ``origins`` runs each write, unless it is a retry of one that has already been applied.
     # MethodType binds the catalog like functools.partial, but is faster to call.

@@ -15,7 +15,7 @@ from waypost._base.protocol.versions import NEWEST
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import Author, EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.catalog.tables.checks import CheckTable
+from waypost._server.catalog.tables.checks import CheckChanges, CheckTable
 from waypost._server.catalog.tables.copy_on_write import Capture
 from waypost._server.catalog.tables.declarations import DeclarationTable
 from waypost._server.catalog.tables.events import EventLog
@@ -81,6 +81,8 @@ class Applied(msgspec.Struct):
 
     # The services whose checks or nodes changed, and also "" if any node changed.
     rechecked: dict[ServiceName, None] = {}
+
+    checks: CheckChanges = msgspec.field(default_factory=CheckChanges)
 
     reattached: list[SessionId] = []  # The sessions that this entry opened, reattached or ended.
     suspected: list[Suspect] = []  # The reports of suspect sessions, except outdated ones.

@@ -60,6 +60,9 @@ class Observers:
         # Callbacks that run after every log entry. They must be fast, because writes wait.
         self.on_applied: list[Callable[[Revision, Applied], None]] = []
 
+        # Callbacks that run when a snapshot has replaced the catalog, so that entries were skipped.
+        self.on_restored: list[Callable[[], None]] = []
+
         # The names that each listener has failed to handle, which `tick` passes to it again.
         self._missed: dict[_Listener, set[ServiceName]] = {}
         self._repaired_ns = now_ns
@@ -97,6 +100,9 @@ class Observers:
     def restored(self, before: Catalog, catalog: Catalog) -> None:
         """Switch to a catalog from a snapshot, and bring all watchers up to date."""
         self._catalog = catalog
+        for callback in self.on_restored:
+            self._guard(callback)
+
         names = {*before.services.by_name, *catalog.services.by_name}
         names.update(before.routing_rules, catalog.routing_rules)
         self._notify(self.on_services_changed, names)

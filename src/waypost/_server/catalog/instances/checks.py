@@ -100,7 +100,7 @@ def put_check(catalog: Catalog, command: PutCheck) -> Outcome:
 
     if before is not None:
         check_key = command.service, command.id, command.node, command.check.id
-        checks.note_redefined(catalog.revision, check_key)
+        catalog.applied.checks.reported[check_key] = True
     return 0
 
 
@@ -129,7 +129,7 @@ def report_check(catalog: Catalog, command: ReportCheck) -> Outcome:
         return _unknown_check(command)
 
     check_key = command.service, command.id, command.node, command.check_id
-    catalog.checks.note_result(catalog.revision, check_key)
+    catalog.applied.checks.reported[check_key] = False
 
     state = after_report(before, command, catalog.now_ms)
     has_fallen_silent = state.is_silent and state.status != before.status
@@ -228,8 +228,8 @@ def _unknown_check(command: DropCheck | ReportCheck) -> Refused:
 def check_states_for(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]) -> States:
     """Build the check states for an instance that is registering with the given checks.
 
-    An existing check keeps its last result if its kind and target are unchanged. The table is
-    told about each existing check, so that the check runner restarts its TTL or grace period.
+    An existing check keeps its last result if its kind and target are unchanged. It also counts
+    as registered again, so that the check runner restarts its TTL or grace period.
     """
     service, instance_id = key
     known = {state.check.id: state for state in catalog.checks.own(key)}
@@ -237,7 +237,7 @@ def check_states_for(catalog: Catalog, key: InstanceKey, checks: Sequence[Check]
     for check in checks:
         state = known.get(check.id)
         if state is not None:
-            catalog.checks.note_redefined(catalog.revision, (service, instance_id, "", check.id))
+            catalog.applied.checks.reported[service, instance_id, "", check.id] = True
 
         if state is None or (state.check.kind, state.check.target) != (check.kind, check.target):
             state = CheckState(

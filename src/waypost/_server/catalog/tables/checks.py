@@ -38,6 +38,19 @@ class CheckedInstance(msgspec.Struct, frozen=True, gc=False):
     is_evicted: bool = False
 
 
+class CheckChanges(msgspec.Struct, gc=False):
+    """What one log entry has done to the checks. The features read it from ``Applied.checks``."""
+
+    # The instances and nodes whose own checks have changed.
+    changed: dict[InstanceKey | NodeName, None] = {}
+
+    # The nodes whose checks, or whose instances in the table, were written, even unchanged.
+    nodes: dict[NodeName, None] = {}
+
+    # The checks that have got a result (False) or were registered again (True), even unchanged.
+    reported: dict[CheckKey, bool] = {}
+
+
 class CheckTable:
     """All health checks, grouped by their instance or node.
 
@@ -71,44 +84,8 @@ class CheckTable:
         # A derived index from (node, check id) to the instances that have such a check.
         self._by_check_id: dict[tuple[NodeName, str], dict[InstanceKey, bool]] = {}
 
-        # The remaining attributes only inform other modules of changes.
-
-        # The instances and nodes whose checks have changed, or None if tracking is disabled.
-        # `features.checks.roster` reads the keys, and then assigns an empty dict. Its first
-        # assignment enables tracking.
-        self.changed: dict[InstanceKey | NodeName, None] | None = None
-
-        # A cache for `features.agents.sessions`, which stores a random version per node here. The
-        # table only invalidates the cache. It removes a node's version when the node's checks, its
-        # instances or their checks change. The cache is not replicated.
-        self.versions: dict[NodeName, bytes] = {}
-
-        # The dict that `reported_at` returns for the revision `_reported_revision`.
-        self._reported: dict[CheckKey, bool] = {}
-
-        self._reported_revision: Revision = 0
-
-    def reported_at(self, revision: Revision) -> dict[CheckKey, bool]:
-        """Return the checks that were reported or redefined by the log entry at ``revision``.
-
-        Each check maps to True if it was redefined, and to False if a result was reported for it.
-        The check runner reads the dict after the entry has been applied.
-
-        Only one log entry is tracked, so a call with another revision discards the stored dict and
-        starts an empty one. The data is not part of the replicated state.
-        """
-        if self._reported_revision != revision:
-            self._reported = {}
-            self._reported_revision = revision
-        return self._reported
-
-    def note_redefined(self, revision: Revision, key: CheckKey) -> None:
-        """Record that the log entry at ``revision`` has registered an existing check again."""
-        self.reported_at(revision)[key] = True
-
-    def note_result(self, revision: Revision, key: CheckKey) -> None:
-        """Record that the log entry at ``revision`` has reported a result of a check."""
-        self.reported_at(revision)[key] = False
+        # The changes of the current log entry. They are not part of the replicated state.
+        self.changes = CheckChanges()
 
     def revision_of(self, service: ServiceName) -> Revision:
         """Return the revision of the latest change to a service's checks or nodes, or 0 if none."""
@@ -213,20 +190,21 @@ class CheckTable:
 
         This method only updates the indexes. Use ``put`` to also compute the instance's health.
         """
-        states = () if checked is None else checked.checks
-        if self.changed is not None and self.own(key) != states:
-            self.changed[key] = None
-
         before = self.instances.get(key)
+        old_states = () if before is None else before.checks
+        new_states = () if checked is None else checked.checks
+        if new_states != old_states:
+            self.changes.changed[key] = None
+
         if before is not None:  # Take the old entry out of the count and the indexes.
-            self.versions.pop(before.node, None)
+            self.changes.nodes[before.node] = None
             self.count -= len(before.checks)
             discard_from(self.timed_out, *key)
             for index_key in _index_keys(before):
                 discard_from(self._by_check_id, index_key, key)
 
         if checked is not None:
-            self.versions.pop(checked.node, None)
+            self.changes.nodes[checked.node] = None
             self.instances[key] = checked
             self.count += len(checked.checks)
             if any(state.has_timed_out for state in checked.checks):
@@ -239,9 +217,8 @@ class CheckTable:
 
     def put_of_node(self, node: NodeName, states: States) -> None:
         """Replace a node's checks. The caller must then update each instance on the node."""
-        if self.changed is not None:
-            self.changed[node] = None
-        self.versions.pop(node, None)
+        self.changes.changed[node] = None
+        self.changes.nodes[node] = None
         self.count += len(states) - len(self.of_node(node))
         if states:
             self.nodes[node] = states

@@ -45,6 +45,7 @@ from waypost._server.registry.auth.principals import (
     using_principal,
 )
 from waypost._server.registry.namespaces import NO_AGENT, AgentDefault
+from waypost._server.registry.node import Node
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost.errors import Overloaded, Unavailable
 from waypost.model import Revision, ServiceName
@@ -106,6 +107,29 @@ def _may_revoke_access(applied: Applied) -> bool:
     return False
 
 
+class _ListingVersions:
+    """A random value for each machine, which changes whenever its listing may have changed."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self._versions: dict[NodeName, bytes] = {}
+
+    def attach(self) -> None:
+        self._node.observers.on_applied.append(self._on_applied)
+        self._node.observers.on_restored.append(self._versions.clear)
+
+    def current(self, name: NodeName) -> bytes:
+        """Return a machine's version. Nothing is stored for a machine without checks."""
+        new_version = secrets.token_bytes(_VERSION_BYTES)
+        if not self._node.catalog.checks.of_node(name):
+            return new_version
+        return self._versions.setdefault(name, new_version)
+
+    def _on_applied(self, _: Revision, applied: Applied) -> None:
+        for name in applied.checks.nodes:
+            self._versions.pop(name, None)
+
+
 class ForwardingAgent(msgspec.Struct, frozen=True):
     """The agent that forwards the HTTP requests on a connection."""
 
@@ -129,6 +153,10 @@ class AgentOperations:
         self.machines = Machines(registry)
         self.machine_checks = MachineChecks(registry, self.machines)
         self._changes = _ChangeSummary(registry)
+        self._versions = _ListingVersions(self._node)
+
+    def attach(self) -> None:
+        self._versions.attach()
 
     async def report(self, report: agent_wire.AgentReport) -> agent_wire.AgentState:
         """Open or renew an agent's session."""
@@ -153,23 +181,11 @@ class AgentOperations:
             with suppress(Overloaded):  # The session is renewed, and the next report tries again.
                 await self.machine_checks.fail_lost(report)
 
-        version = self._listing_version(report.name)
+        version = self._versions.current(report.name)
         session = self.machines.session_id(report.name)
         namespace = identity_namespace(PRINCIPAL.get())
         changes = self._changes.current()
         return agent_wire.AgentState(session, version, changes, namespace, node.settings.apis)
-
-    def _listing_version(self, name: NodeName) -> bytes:
-        """Return a random value that changes whenever a machine's listing may have changed.
-
-        The value is stored in the catalog, which deletes it at such a change. The next call then
-        stores a new one. Nothing is stored for a machine without checks.
-        """
-        checks = self._node.catalog.checks
-        new_version = secrets.token_bytes(_VERSION_BYTES)
-        if not checks.of_node(name):
-            return new_version
-        return checks.versions.setdefault(name, new_version)
 
     async def _renew_session(self, name: NodeName) -> None:
         # Reviving an expired session is a write. Make it without the agent's principal, because

@@ -1,7 +1,7 @@
 """Track all health checks on this node, with incremental updates from the catalog.
 
-The catalog records the instances and nodes whose checks have changed, so an update only needs to
-visit those instances and nodes.
+Each log entry names the instances and nodes whose checks it has changed, and a scan visits only
+those.
 """
 
 import asyncio
@@ -88,21 +88,21 @@ class RosterChanges(msgspec.Struct, frozen=True):
 class Roster:
     def __init__(self) -> None:
         self.entries: dict[CheckKey, RosterEntry] = {}
-        self._table: CheckTable | None = None
+        # The instances and nodes whose checks have changed since the last scan.
+        self.changed: dict[_Subject, None] = {}
 
         # The entries of each instance or node, by check id.
         self._by_subject: dict[_Subject, dict[str, RosterEntry]] = {}
 
+    def mark_all(self, checks: CheckTable) -> None:
+        """Let the next scan compare all checks, as it must if log entries were not observed."""
+        self.changed = dict.fromkeys([*checks.instances, *checks.nodes, *self._by_subject])
+
     def scan(self, checks: CheckTable) -> RosterChanges:
         """Update the roster from the catalog's check table and return the changes."""
         changes = RosterChanges([], [], [])
-        changed = list(checks.changed or ())
-        # Compare all checks if this is the first scan or if the catalog was replaced.
-        if checks is not self._table:
-            changed = [*checks.instances, *checks.nodes, *self._by_subject]
-
-        self._table = checks
-        checks.changed = {}
+        changed = self.changed
+        self.changed = {}
 
         for subject in changed:
             states = checks.of_node(subject) if isinstance(subject, str) else checks.own(subject)

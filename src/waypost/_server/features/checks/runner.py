@@ -122,6 +122,8 @@ class CheckRunner:
         """Start running health checks. Without checks, the runner uses almost no CPU time."""
         self._node.observers.on_applied.append(self._on_applied)
         self._node.observers.on_checks_changed.append(self._on_checks_changed)
+        self._node.observers.on_restored.append(self._mark_all)
+        self._mark_all()
         self._scan(is_first=True)
         for entry in self._roster.entries.values():
             self._reaper.restart(entry, after_outage=True)
@@ -134,6 +136,7 @@ class CheckRunner:
         if self._on_applied in observers.on_applied:
             observers.on_applied.remove(self._on_applied)
             observers.on_checks_changed.remove(self._on_checks_changed)
+            observers.on_restored.remove(self._mark_all)
             self._node.on_tick.remove(self._on_tick)
 
         if self._scan_timer is not None:
@@ -153,9 +156,16 @@ class CheckRunner:
 
     # Check assignment
 
-    def _on_applied(self, index: Revision, applied: Applied) -> None:
-        self._restart_reported(self._node.catalog.checks.reported_at(index))
+    def _on_applied(self, _: Revision, applied: Applied) -> None:
+        checks = applied.checks
+        if checks.changed:
+            self._roster.changed.update(checks.changed)
+        if checks.reported:
+            self._restart_reported(checks.reported)
         self._aliases.update(applied.changed)
+
+    def _mark_all(self) -> None:
+        self._roster.mark_all(self._node.catalog.checks)
 
     def _on_checks_changed(self, revision: int, services: Sequence[str]) -> None:  # noqa: ARG002
         self._aliases.update(services)

@@ -201,7 +201,7 @@ class _Refusals:
 
     def on_applied(self, index: Revision, applied: Applied) -> None:
         """Take note of the results and registrations in a log entry."""
-        for service, instance_id, node, _ in self.catalog.checks.reported_at(index):
+        for service, instance_id, node, _ in applied.checks.reported:
             if not node:
                 self.review((service, instance_id))
         if not self.by_key and not applied.rechecked:

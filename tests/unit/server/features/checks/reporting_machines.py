@@ -32,6 +32,7 @@ class Machines:
         self.runner.attach(NoPeers())
         self.checks = CheckOperations(self.registry, self.runner, dialer.policy)
         self.agents = AgentOperations(self.registry, self.checks)
+        self.agents.attach()
         self.addresses: dict[str, str] = {}
         self.silent: set[str] = set()
         self.renewed: list[tuple[str, str]] = []
