@@ -92,6 +92,7 @@ def build_features(
     addresses = AddressIndexes(lambda: node.catalog, lambda: node.writes.cluster_ms(node.clock()))
     load_rounds.attach(node.peers)
     traffic.attach(node.peers)
+    node.observers.on_applied.append(traffic.instance_calls.on_applied)
     node.on_tick.append(traffic.tick)
     node.on_second.append(addresses.tick)
     node.on_stop.extend((load_rounds.close, traffic.close))

@@ -27,7 +27,6 @@ from waypost._base.protocol.json_views import reason_of
 from waypost._base.protocol.native.diagnostics import Cause, ServiceHealth, ServiceState
 from waypost._server.catalog.configuration.applications import is_paused
 from waypost._server.catalog.eviction import Census
-from waypost._server.catalog.rows import unpack
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.diagnostics.call_faults import CallFaults
@@ -194,22 +193,11 @@ class ServiceStates:
         self._node.observers.on_applied.append(self._on_applied)
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
-        """Note the services with a crash, and forget the calls of removed or replaced instances."""
-        calls = self._traffic.instance_calls
+        """Note the services with a crash."""
         registered = self._node.catalog.services.by_name
         for record in applied.crashed:
             if is_resolvable(record) and record.instance.service in registered:
                 self._evicted_from.add(record.instance.service)
-
-        for record, _incarnation in applied.superseded:
-            calls.forget(*key_of(record))
-
-        # Only the services with recent bad or slow calls (``unusual``) can have faults to forget.
-        if calls.unusual:
-            for name, change, _author, row in applied.entry.changes:
-                # The change "down" is the removal of an instance.
-                if change == "down" and name in calls.unusual:
-                    calls.forget(name, unpack(row).instance.id)
 
     def candidates(self) -> set[ServiceName]:
         """Return the services that may get a problem without a change to the catalog."""

@@ -19,6 +19,9 @@ from waypost._base.protocol.reports.attempt_keys import OVERDUE_BUCKET
 from waypost._base.protocol.reports.failures import FailureCount, total_of
 from waypost._base.protocol.reports.statuses import CANCELED, CONNECT, RESET
 from waypost._base.protocol.reports.traffic import REPORT_S, Counts, InstanceCounts
+from waypost._server.catalog.rows import unpack
+from waypost._server.catalog.state import Applied
+from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.traffic.instance_faults import (
     RETAINED_S,
     SLOW_BUCKET,
@@ -30,7 +33,7 @@ from waypost._server.features.traffic.slots import Reporter
 from waypost._server.features.traffic.store import ROWS_MAX
 from waypost._server.runtime.chunking import Steps
 from waypost._server.tenants import SharedLimit
-from waypost.model import InstanceId, ServiceName
+from waypost.model import InstanceId, Revision, ServiceName
 
 # The number of instance histories in total. An instance has one for each of the two sides.
 _HISTORIES_MAX: Final = 2 * ROWS_MAX
@@ -232,8 +235,18 @@ class InstanceCalls:
         """Return the consumer name and the identity of each recent caller of a service."""
         return self._services[name].callers if name in self._services else {}
 
-    def forget(self, name: ServiceName, instance_id: InstanceId) -> None:
-        """Forget the attempts on an instance whose process has ended."""
+    def on_applied(self, _: Revision, applied: Applied) -> None:
+        """Forget the attempts on the instances that a log entry has removed or replaced."""
+        for record, _incarnation in applied.superseded:
+            self._forget(*key_of(record))
+
+        # Only the services with recent bad or slow calls can have faults to forget.
+        if self.unusual:
+            for name, change, _author, row in applied.entry.changes:
+                if change == "down" and name in self.unusual:
+                    self._forget(name, unpack(row).instance.id)
+
+    def _forget(self, name: ServiceName, instance_id: InstanceId) -> None:
         if name not in self._services:
             return
 
