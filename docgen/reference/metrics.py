@@ -4,9 +4,8 @@ from collections.abc import Iterator
 
 from docgen.reference.markdown import code, codes, prose, table
 from waypost._base.extensions import extensions, load
-from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.traffic.views import EXPORTED_MAX
-from waypost._server.registry.metrics import GROUPS
+from waypost._server.registry.metrics import GROUPS, SERVICES_MAX
 
 
 def page() -> Iterator[str]:

@@ -14,7 +14,10 @@ from waypost._server.features.access.refused_logins import RefusedLogins
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
 from waypost._server.features.access.workload_logins import WorkloadLogins
 from waypost._server.features.agents.sessions import AgentOperations
+from waypost._server.features.agents.survey import AgentSurvey
 from waypost._server.features.applications.operations import ApplicationOperations
+from waypost._server.features.applications.placements import PlacementStates
+from waypost._server.features.applications.programs import ProgramStates
 from waypost._server.features.applications.standings import Standings
 from waypost._server.features.apply.operations import ApplyOperations
 from waypost._server.features.checks.operations import CheckOperations
@@ -24,6 +27,7 @@ from waypost._server.features.checks.silent_ports import ExpiredPorts, SilentPor
 from waypost._server.features.checks.takeovers import TakeoverGuard
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.call_faults import CallFaults
+from waypost._server.features.diagnostics.crashes import Losses
 from waypost._server.features.diagnostics.disk_space import DiskSpace
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.monitor import Monitor
@@ -107,15 +111,43 @@ def build_features(
 
     RefusedLogins(registry).attach(issuers)
 
-    survey = RolloutSurvey(node, controller)
     faults = CallFaults(node, reachability, traffic)
     standings = Standings(node)
+    missing = MissingServices(node, registry.unfiltered, traffic)
+    states = ServiceStates(node, missing, traffic, faults)
+    monitor = Monitor(node, missing, traffic, states)
     faults.attach()
     standings.attach()
-    diagnostics = _build_diagnostics(
-        registry, traffic, survey, faults, protection, standings, backup_schedule
+    missing.attach()
+    states.attach()
+    monitor.attach()
+
+    applications = _build_applications(registry, standings, states.losses, monitor)
+    rollout_survey = RolloutSurvey(node, controller)
+    agent_survey = AgentSurvey(node)
+    rollout_survey.attach()
+    agent_survey.attach()
+    monitor.on_survey.extend((agent_survey.update, rollout_survey.update))
+
+    disk = DiskSpace(node)
+    reports = NodeReports(node, disk, backup_schedule)
+    diagnostics = Diagnostics(
+        registry,
+        reports,
+        traffic,
+        missing,
+        states,
+        monitor.services,
+        versions_of=rollout_survey.versions,
+        protection_of=protection.state_if_used,
+        collectors=(rollout_survey.metrics, applications.metrics),
     )
+    disk.attach()
+    reports.attach()
     diagnostics.attach()
+    registry.metrics.add(disk.metrics)
+    registry.metrics.add(agent_survey.metrics)
+    registry.metrics.add(lambda: metrics_of(registry))
 
     workload_logins = WorkloadLogins(registry, issuers)
     workload_logins.attach()
@@ -142,48 +174,22 @@ def build_features(
         attempts=AttemptReports(traffic, addresses),
         load_rounds=load_rounds,
         diagnostics=diagnostics,
-        applications=ApplicationOperations(registry),
+        applications=applications,
         keys=KeyOperations(registry),
         lock_sessions=LockSessionOperations(registry),
         overrides=OverrideOperations(registry),
     )
 
 
-def _build_diagnostics(
-    registry: NodeRegistry,
-    traffic: Traffic,
-    survey: RolloutSurvey,
-    faults: CallFaults,
-    protection: ServiceProtection,
-    standings: Standings,
-    backup_schedule: Callable[[], BackupSchedule] | None,
-) -> Diagnostics:
+def _build_applications(
+    registry: NodeRegistry, standings: Standings, losses: Losses, monitor: Monitor
+) -> ApplicationOperations:
     node = registry.node
-    missing = MissingServices(node, registry.unfiltered, traffic)
-    states = ServiceStates(node, missing, traffic, faults)
-    monitor = Monitor(node, missing, traffic, survey, states, standings.has_lost_paths)
-    disk = DiskSpace(node)
-    reports = NodeReports(node, disk, backup_schedule)
+    programs = ProgramStates(node)
+    placements = PlacementStates(node, losses, standings.has_lost_paths, monitor.services, programs)
 
-    missing.attach()
-    states.attach()
-    standings.on_failed_start.append(states.losses.failed_starts.add)
-    monitor.attach()
-    disk.attach()
-    reports.attach()
-    registry.metrics.add(disk.metrics)
-    registry.metrics.add(monitor.agents.metrics)
-    registry.metrics.add(lambda: metrics_of(registry))
-
-    return Diagnostics(
-        registry,
-        reports,
-        traffic,
-        survey,
-        missing,
-        states,
-        monitor.services,
-        monitor.programs,
-        monitor.placements,
-        protection.state_if_used,
-    )
+    programs.attach()
+    placements.attach()
+    standings.on_failed_start.append(losses.failed_starts.add)
+    monitor.on_survey.extend((programs.update, placements.update))
+    return ApplicationOperations(registry, programs, placements)

@@ -11,6 +11,10 @@ import msgspec
 Kind = Literal["counter", "gauge", "histogram"]
 Samples = list[tuple[dict[str, str], float]]
 
+# Above this many services, healthy ones get no metrics, to bound label cardinality. Unhealthy ones
+# always do. Alerts depend on them, so one tenant's services must not displace them.
+SERVICES_MAX: Final = 500
+
 
 class Definition(NamedTuple):
     """The name, type, meaning and label names of a metric family."""

@@ -14,6 +14,7 @@ from waypost._base.protocol.health_checks import ALIVE, Check, CheckStatus
 from waypost._base.protocol.native.commands import PutCheck
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.agents import survey
+from waypost._server.features.diagnostics.agent_list import agents_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
@@ -59,7 +60,7 @@ async def test_clean_stop_is_a_warning_and_a_later_crash_an_error(server: LocalS
     stopping.set()
     async with running(server.native_address) as agent:
         await agent.agent.run_until(stopping)
-    assert [each.is_alive for each in await survey.agents_of(server.node)] == [True]
+    assert [each.is_alive for each in await agents_of(server.node)] == [True]
     await wait_until(lambda: agent_problems(server), "the session has expired")
     assert set(agent_problems(server)) == {"warning"}
 

@@ -28,7 +28,7 @@ import msgspec
 
 from waypost._base.protocol.versioned import since
 from waypost._base.protocol.versions import V1, V2
-from waypost.model import ServiceName
+from waypost.model import ServiceName, namespace_of
 
 # The maximum size of a record, which fits 30 programs on 50 machines with their histories.
 RECORD_BYTES_MAX: Final = 512 << 10
@@ -303,6 +303,12 @@ def source_in(source: str, environment: str) -> str:
 def environment_of(source: str) -> str:
     """Return the ``--namespace`` with which an application is deployed, or "" for production."""
     return source.partition(".")[2]
+
+
+def namespaces_of(record: ApplicationRecord) -> set[str]:
+    """Return the namespaces of an application's programs, where "" stands for none."""
+    of_programs = {namespace_of(program.service) for program in record.programs.values()}
+    return of_programs or {environment_of(record.source)}
 
 
 def identity_of(service: str) -> str:

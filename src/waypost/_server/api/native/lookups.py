@@ -137,9 +137,9 @@ async def _document_of(request: wire.Inspect, features: Features, reads: ReadVie
         case "bundle":
             return await node_bundle(features.registry, features.config)
         case "programs":
-            return await diagnostics.programs(request.service)
+            return await features.applications.programs(request.service)
         case "applications":
-            return await diagnostics.applications()
+            return await features.applications.listed()
         case "search":
             node = features.registry.node
             limit = max(request.limit, 0)

@@ -182,12 +182,12 @@ async def programs(call: Call) -> Response:
     """List the declared workers and jobs, or describe the one that ``name`` selects."""
     name = call.query.one("name")
     if name:
-        return json_response(await call.features.diagnostics.programs(call.service_of(name)))
-    return json_response(await call.features.diagnostics.programs(namespace=_namespace(call)))
+        return json_response(await call.features.applications.programs(call.service_of(name)))
+    return json_response(await call.features.applications.programs(namespace=_namespace(call)))
 
 
 async def applications(call: Call) -> Response:
-    return json_response(await call.features.diagnostics.applications(_namespace(call)))
+    return json_response(await call.features.applications.listed(_namespace(call)))
 
 
 async def history(call: Call) -> Response:

@@ -1,10 +1,8 @@
-"""List the machines that run ``waypost agent``, and report those whose agent is down."""
+"""Count the agents for the metrics, and report those that are down."""
 
 import shlex
 from collections.abc import Iterator
 from typing import Final
-
-import msgspec
 
 from waypost._base.protocol.health_checks import agent_session, is_live_agent
 from waypost._base.protocol.problems import NodeProblem
@@ -12,9 +10,6 @@ from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import (
     Steps,
-    cooperatively,
-    list_cooperatively,
-    sorted_cooperatively,
 )
 from waypost._server.runtime.problems import listed
 
@@ -22,30 +17,6 @@ from waypost._server.runtime.problems import listed
 # registry cannot tell a failed machine from a retired one, so the time only lets an alert reach an
 # operator.
 SILENT_MS: Final = 15 * 60_000
-
-
-class AgentHealth(msgspec.Struct, frozen=True, gc=False):
-    """The state of one machine's agent."""
-
-    name: str
-    address: str
-    is_alive: bool
-    for_ms: int
-    """How long the agent has been in this state."""
-
-
-async def agents_of(node: Node) -> list[AgentHealth]:
-    """Return all agents, the dead ones first."""
-    now_ms = node.writes.cluster_ms(node.clock())
-    agents = list[AgentHealth]()
-    async for states in cooperatively(list(node.catalog.checks.nodes.values())):
-        if session := agent_session(states):
-            address = session.check.registered_from
-            for_ms = max(0, now_ms - session.since_ms)
-            agents.append(AgentHealth(session.node, address, is_live_agent(session), for_ms))
-
-    ranked = await sorted_cooperatively(agents, lambda agent: (agent.is_alive, agent.name))
-    return await list_cooperatively(ranked)
 
 
 class AgentSurvey:
@@ -60,6 +31,9 @@ class AgentSurvey:
         self._silent: list[str] = []
         # The machines whose agent was stopped cleanly, or has been dead for longer.
         self._gone: list[str] = []
+
+    def attach(self) -> None:
+        self._node.problems.add(self._problems, is_private=True)
 
     def update(self) -> Steps[None]:
         """Review all agents, unless none can have changed."""
@@ -91,7 +65,7 @@ class AgentSurvey:
         self._silent = sorted(silent)
         self._gone = sorted(gone)
 
-    def problems(self) -> Iterator[NodeProblem]:
+    def _problems(self) -> Iterator[NodeProblem]:
         """Yield one problem for the silent agents, and one for the stopped or retired ones."""
         if self._node.is_cut_off:
             return

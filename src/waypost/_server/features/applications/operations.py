@@ -1,16 +1,30 @@
-"""Let an admin read and write the record of a deployed application, by its source name."""
+"""Read and write the record of an application, and list the states of its programs."""
 
 from typing import Final
 
+from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.application_requests import validate_put_application
 from waypost._base.protocol.native.applications import ApplicationState
 from waypost._base.protocol.native.commands import PutApplication
 from waypost._base.protocol.native.configuration import validate_source
+from waypost._base.protocol.native.placements import ApplicationList
+from waypost._base.protocol.native.programs import ProgramList
+from waypost._server.catalog.access.grants import viewed_namespace
 from waypost._server.catalog.configuration.applications import has_room, replicas_of
-from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants
+from waypost._server.features.applications.placements import PlacementStates
+from waypost._server.features.applications.programs import ProgramStates
+from waypost._server.features.diagnostics.visibility import is_in_namespace
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    effective_identity,
+    identity_grants,
+    require_request,
+)
+from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import unwrap
-from waypost._server.runtime.chunking import cooperatively
+from waypost._server.runtime.chunking import cooperatively, in_slices
+from waypost._server.runtime.problems import Shows
 from waypost.errors import Denied
 from waypost.model import TTL_MS_DEFAULT
 
@@ -20,9 +34,37 @@ _RECONNECT_MS: Final = TTL_MS_DEFAULT
 
 
 class ApplicationOperations:
-    def __init__(self, registry: NodeRegistry) -> None:
+    def __init__(
+        self, registry: NodeRegistry, programs: ProgramStates, placements: PlacementStates
+    ) -> None:
         self._registry = registry
         self._node = registry.node
+        self._programs = programs
+        self._placements = placements
+
+    async def listed(self, chosen: str = "") -> ApplicationList:
+        """Return the programs of the deployed applications that a viewer may see, by machine."""
+        self._node.admit("list")
+        namespace = viewed_namespace(effective_identity(PRINCIPAL.get()).grants)
+        if not namespace:
+            require_request(wire.CLUSTER, "view the deployed applications")
+        return await in_slices(self._placements.list_applications(namespace, chosen))
+
+    async def programs(self, name: str = "", namespace: str = "") -> ProgramList:
+        """Return the visible workers and jobs of a namespace, or the named one with all runs."""
+        self._node.admit("list")
+        is_visible = self._registry.visible().catalog.shows
+
+        def shows(program: str) -> bool:
+            return is_in_namespace(namespace, program) and is_visible(program)
+
+        if not name:
+            return ProgramList(await self._programs.list_states(shows))
+        health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
+        return ProgramList([health] if health else [])
+
+    async def metrics(self, shows: Shows) -> list[Metric]:
+        return await self._programs.metrics(shows) + self._placements.metrics(shows)
 
     async def handle(self, request: str | PutApplication) -> ApplicationState | None:
         """Read an application's state if ``request`` is a source name, or else write a record.

@@ -20,11 +20,11 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from waypost._base.protocol.native.applications import (
-    ApplicationRecord,
     Placement,
     RecordedProgram,
     environment_of,
     machine_of_instance,
+    namespaces_of,
     short_name,
 )
 from waypost._base.protocol.native.declarations import EntryKind
@@ -43,14 +43,19 @@ from waypost._server.catalog.configuration.applications import Replica, is_deplo
 from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
-from waypost._server.features.applications.programs import GRACE_NS, STEADY_MS, ProgramStates
-from waypost._server.features.diagnostics.crashes import Losses, worker_loops
+from waypost._server.features.applications.programs import (
+    GRACE_NS,
+    STEADY_MS,
+    ProgramStates,
+    worker_loops,
+)
+from waypost._server.features.diagnostics.crashes import Losses
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.problems import Shows, listed
-from waypost.model import ServiceName, namespace_of
+from waypost.model import ServiceName
 
 # A callback that takes an application, a machine and a program, and returns True if a replica has
 # lost a mount.
@@ -577,12 +582,6 @@ class PlacementStates:
 
     def _problems(self) -> list[NodeProblem]:
         return [] if self._node.is_cut_off else self._latest_problems
-
-
-def namespaces_of(record: ApplicationRecord) -> set[str]:
-    """Return the namespaces of an application's programs, where "" stands for none."""
-    of_programs = {namespace_of(program.service) for program in record.programs.values()}
-    return of_programs or {environment_of(record.source)}
 
 
 def _problems_of(

@@ -22,9 +22,9 @@ from waypost._base.protocol.native.programs import (
 from waypost._base.protocol.problems import NodeProblem, Severity
 from waypost._server.catalog.configuration.applications import is_paused
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
-from waypost._server.catalog.state import Applied
+from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.declarations import Run
-from waypost._server.features.diagnostics.crashes import LOOP_CRASHES, clock_text, worker_loops
+from waypost._server.features.diagnostics.crashes import LOOP_CRASHES, clock_text, is_replaced
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooperatively
@@ -54,6 +54,20 @@ _LISTED_MAX: Final = 5
 class _Verdict(NamedTuple):
     state: ProgramState
     why: str = ""  # An explanation with advice, if the state is a problem.
+
+
+def worker_loops(catalog: Catalog, name: ServiceName, now_ms: int) -> list[Run]:
+    """Return the crashed runs that belong to a worker's current crash loops, oldest first."""
+    running, ended = split_runs(catalog, name)
+    replicas = [(run.version, run.since_ms) for run in running]
+
+    loops = list[Run]()
+    for run in ended:
+        is_recent_crash = bool(run.failure) and now_ms - run.since_ms < CRASH_GAP_MS
+        is_repeated = is_recent_crash and run.crashes >= LOOP_CRASHES
+        if is_repeated and not is_replaced(run.version, run.first_crash_ms, replicas):
+            loops.append(run)
+    return loops
 
 
 def _failure_of(ended: Run) -> str:

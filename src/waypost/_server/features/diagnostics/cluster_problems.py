@@ -12,9 +12,8 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._base.protocol.access.identities import Grants, Identity
-from waypost._base.protocol.native.applications import environment_of
+from waypost._base.protocol.native.applications import environment_of, namespaces_of
 from waypost._base.protocol.problems import NodeProblem
-from waypost._server.features.applications.placements import namespaces_of
 from waypost._server.features.diagnostics.visibility import is_in_namespace
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.status import visible_problems

@@ -20,10 +20,9 @@ from typing import Final, NamedTuple
 
 from waypost._base.protocol.native.applications import Confirmation, instance_id_of
 from waypost._base.protocol.native.standing import FailedStart
-from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
+from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 from waypost._server.catalog.rows import Row, unpack
 from waypost._server.catalog.state import Applied, Catalog
-from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.diagnostics.explanations import located
 from waypost._server.registry.node import Node
 from waypost._server.runtime.problems import NAMES_MAX
@@ -62,20 +61,6 @@ def is_replaced(version: str, first_crash_ms: int, replicas: Iterable[tuple[str,
         if since_ms >= first_crash_ms:
             has_successor = True
     return has_successor
-
-
-def worker_loops(catalog: Catalog, name: ServiceName, now_ms: int) -> list[Run]:
-    """Return the crashed runs that belong to a worker's current crash loops, oldest first."""
-    running, ended = split_runs(catalog, name)
-    replicas = [(run.version, run.since_ms) for run in running]
-
-    loops = list[Run]()
-    for run in ended:
-        is_recent_crash = bool(run.failure) and now_ms - run.since_ms < CRASH_GAP_MS
-        is_repeated = is_recent_crash and run.crashes >= LOOP_CRASHES
-        if is_repeated and not is_replaced(run.version, run.first_crash_ms, replicas):
-            loops.append(run)
-    return loops
 
 
 class _Streak(NamedTuple):

@@ -2,8 +2,8 @@
 
 All durations are measured on the monotonic clock, so a jump of the wall clock has no effect.
 
-The node's tick drives two background jobs, both in time slices. ``_survey`` reviews the calls,
-programs, agents and rollouts about once per second, and ``ServiceScan`` judges the services that
+The node's tick drives two background jobs, both in time slices. ``_survey`` reviews the calls about
+once per second, followed by the reviews of other features. ``ServiceScan`` judges the services that
 may have changed.
 """
 
@@ -15,15 +15,12 @@ from typing import Final, NamedTuple
 from waypost._base.os.open_files import files_max
 from waypost._base.protocol.problems import NodeProblem
 from waypost._client.balance._averages import median
-from waypost._server.features.agents.survey import AgentSurvey
-from waypost._server.features.applications.placements import HasLostPaths, PlacementStates
-from waypost._server.features.applications.programs import ProgramStates
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.service_problems import ServiceProblems, ServiceScan
 from waypost._server.features.diagnostics.states import ServiceStates
-from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.registry.node import Node
+from waypost._server.runtime.chunking import Steps
 from waypost._server.runtime.scheduler import scheduler
 from waypost.model import ServiceName
 
@@ -96,20 +93,14 @@ class Monitor:
         node: Node,
         missing: MissingServices,
         traffic: Traffic,
-        rollouts: RolloutSurvey,
         states: ServiceStates,
-        has_lost_paths: HasLostPaths,
     ) -> None:
         self._node = node
         self._missing = missing
         self._traffic = traffic
-        self.agents = AgentSurvey(node)
         self.services = ServiceProblems(node, traffic)
-        self.programs = ProgramStates(node)
-        self.placements = PlacementStates(
-            node, states.losses, has_lost_paths, self.services, self.programs
-        )
-        self._rollouts = rollouts
+        # The reviews of other features. They run in this order, after that of the services.
+        self.on_survey: list[Callable[[], Steps[None]]] = []
 
         self._survey_at_ns = 0
         self._is_surveying = False
@@ -120,14 +111,10 @@ class Monitor:
     def attach(self) -> None:
         node = self._node
         self.services.attach()
-        self.programs.attach()
-        self.placements.attach()
         self._scan.attach()
         node.on_tick.extend((self._scan.on_tick, self._begin_survey))
         for check in (self._check_elections, self._check_disk, self._check_leases, _check_files):
             node.problems.add(check)
-        node.problems.add_filtered(self._rollouts.problems)
-        node.problems.add(self.agents.problems, is_private=True)
 
     def _check_elections(self) -> Iterator[NodeProblem]:
         count = self._elections.update(self._node.clock())
@@ -176,10 +163,8 @@ class Monitor:
             yield from missing.update()
             self._scan.queue_uncertain_services()
             yield from self.services.update_dependencies()
-            yield from self.programs.update()
-            yield from self.placements.update()
-            yield from self.agents.update()
-            yield from self._rollouts.update()
+            for review in self.on_survey:
+                yield from review()
         finally:
             self._survey_at_ns = self._node.clock() + _SURVEY_NS
             self._is_surveying = False

@@ -7,7 +7,6 @@ from collections import Counter
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
-from typing import Final
 
 from waypost._base.protocol.access.credentials import WARN_OF_END_MS
 from waypost._base.protocol.exact_version import exact_version
@@ -15,14 +14,10 @@ from waypost._base.protocol.native.diagnostics import ServiceHealth
 from waypost._base.protocol.problems import KINDS
 from waypost._server.registry.auth.token_expiry import tokens_left_ms
 from waypost._server.registry.consensus_trace import SYNC_BUCKETS_S
-from waypost._server.registry.metrics import Metric, Samples, metric
+from waypost._server.registry.metrics import SERVICES_MAX, Metric, Samples, metric
 from waypost._server.registry.node import Node
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.transport.fd_limits import Files
-
-# Above this many services, healthy ones get no metrics, to bound label cardinality. Unhealthy ones
-# always do. Alerts depend on them, so one tenant's services must not displace them.
-SERVICES_MAX: Final = 500
 
 
 def metrics_of(registry: NodeRegistry) -> list[Metric]:

@@ -1,7 +1,7 @@
 """Serve diagnostic queries, filtered by the grants of the current principal."""
 
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -21,15 +21,12 @@ from waypost._base.protocol.native.diagnostics import (
     ServiceTraffic,
     TrafficList,
 )
-from waypost._base.protocol.native.placements import ApplicationList
-from waypost._base.protocol.native.programs import ProgramList
+from waypost._base.protocol.routing.rollouts import VersionShare
 from waypost._base.protocol.routing.rules import Split, split_of
 from waypost._client.settings.variables import NO_NAMESPACE
-from waypost._server.catalog.access.grants import may_request, viewed_namespace
-from waypost._server.features.agents.survey import AgentHealth, agents_of
-from waypost._server.features.applications.placements import PlacementStates
-from waypost._server.features.applications.programs import ProgramStates
+from waypost._server.catalog.access.grants import may_request
 from waypost._server.features.diagnostics import history as past
+from waypost._server.features.diagnostics.agent_list import AgentHealth, agents_of
 from waypost._server.features.diagnostics.cluster_problems import Reader
 from waypost._server.features.diagnostics.dependencies import Dependencies
 from waypost._server.features.diagnostics.history import RELEASES_MAX, Releases, deployments_of
@@ -50,7 +47,6 @@ from waypost._server.features.diagnostics.visibility import (
     principal_may_inspect,
     with_visible_authors,
 )
-from waypost._server.features.rollouts.survey import RolloutSurvey
 from waypost._server.features.traffic.reports import Traffic
 from waypost._server.features.traffic.series import SLOTS
 from waypost._server.features.traffic.slots import SLOT_S
@@ -71,6 +67,7 @@ from waypost._server.runtime.chunking import (
     in_slices,
     sorted_cooperatively,
 )
+from waypost._server.runtime.problems import Shows
 from waypost.model import Query, namespace_of
 
 # The number of namespaces in the overview. A longer list would be useless in a menu.
@@ -102,23 +99,23 @@ class Diagnostics:
         registry: NodeRegistry,
         reports: NodeReports,
         traffic: Traffic,
-        rollouts: RolloutSurvey,
         missing: MissingServices,
         states: ServiceStates,
         problems: ServiceProblems,
-        programs: ProgramStates,
-        placements: PlacementStates,
+        *,
+        versions_of: Callable[[str], Awaitable[list[VersionShare]]],
         protection_of: Callable[[str], Awaitable[Protection | None]],
+        collectors: Sequence[Callable[[Shows], Awaitable[list[Metric]]]],
     ) -> None:
+        """Create the queries. The keyword arguments are what other features add to the results."""
+        self._versions_of = versions_of
+        self._collectors = collectors
         self._protection_of = protection_of
-        self._programs = programs
         self._missing = missing
-        self._placements = placements
         self._registry = registry
         self._node = registry.node
         self._reports = reports
         self._traffic = traffic
-        self._rollouts = rollouts
         self.services = ServiceList(registry, traffic, missing, states, problems)
         self.dependencies = Dependencies(registry, reports, traffic, self.services, protection_of)
 
@@ -260,23 +257,6 @@ class Diagnostics:
         names = await sorted_cooperatively(self.services.known_names())
         return [await self.services.health_of(name) async for name in cooperatively(names)]
 
-    async def programs(self, name: str = "", namespace: str = "") -> ProgramList:
-        """Return the visible workers and jobs of a namespace, or the named one with all runs."""
-        self._node.admit("list")
-        shows = self._shows_in(namespace)
-        if not name:
-            return ProgramList(await self._programs.list_states(shows))
-        health = self._programs.judge(name, with_all_runs=True) if shows(name) else None
-        return ProgramList([health] if health else [])
-
-    async def applications(self, chosen: str = "") -> ApplicationList:
-        """Return the programs of the deployed applications that a viewer may see, by machine."""
-        self._node.admit("list")
-        namespace = viewed_namespace(effective_identity(PRINCIPAL.get()).grants)
-        if not namespace:
-            require_request(wire.CLUSTER, "view the deployed applications")
-        return await in_slices(self._placements.list_applications(namespace, chosen))
-
     async def details(self, service: str) -> ServiceDetails:
         """Return the state of a service, with its declaration and its problems."""
         self._node.admit("list")
@@ -297,7 +277,7 @@ class Diagnostics:
             called_by=called_by if may_inspect else "",
             problems=self._node.problems.of_service(service, shows_identity),
             may_inspect=may_inspect,
-            versions=await self._rollouts.versions(service),
+            versions=await self._versions_of(service),
             mtls=await self._protection_of(service),
         )
 
@@ -305,11 +285,11 @@ class Diagnostics:
         """Return the metrics of the services that the principal may resolve."""
         services = await self.services.worst_first(self.services.known_names())
         shows = self._registry.visible().catalog.shows
-        traffic = await traffic_metrics(self._traffic, shows)
-        rollouts = await self._rollouts.metrics(shows)
-        programs = await self._programs.metrics(shows)
-        placements = self._placements.metrics(shows)
-        return metrics_of_services(services) + traffic + rollouts + programs + placements
+
+        metrics = metrics_of_services(services) + await traffic_metrics(self._traffic, shows)
+        for collect in self._collectors:
+            metrics += await collect(shows)
+        return metrics
 
     async def cluster(self, offset: int, limit: int) -> ClusterReport:
         """Return the details of every node, and one page of the agents."""

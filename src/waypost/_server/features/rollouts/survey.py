@@ -11,11 +11,10 @@ from typing import Final, get_args
 from waypost._base.protocol.problems import NodeProblem
 from waypost._base.protocol.routing.rollouts import RolloutStatus, VersionShare
 from waypost._base.protocol.routing.rules import RolloutState, RoutingRule
-from waypost._server.features.diagnostics.node_metrics import SERVICES_MAX
 from waypost._server.features.rollouts.controller import RolloutController
 from waypost._server.features.rollouts.explanations import versions_of
 from waypost._server.features.rollouts.fleet import Fleet
-from waypost._server.registry.metrics import Metric, Samples, metric
+from waypost._server.registry.metrics import SERVICES_MAX, Metric, Samples, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, in_slices
 from waypost._server.runtime.problems import Shows, per_service
@@ -85,6 +84,9 @@ class RolloutSurvey:
         self._controller = controller
         # The result of `_problems_of` for each service that has a problem.
         self._problems: dict[ServiceName, dict[str, str]] = {}
+
+    def attach(self) -> None:
+        self._node.problems.add_filtered(self.problems)
 
     def update(self) -> Steps[None]:
         by_service = dict[ServiceName, dict[str, str]]()

@@ -43,7 +43,7 @@ async def fail(server: LocalServer, *replicas: int, token: str = token_for("api"
 
 
 async def is_crashing(server: LocalServer) -> bool:
-    found = await server.features.diagnostics.applications()
+    found = await server.features.applications.listed()
     return found.applications[0].placements[0].is_crashing
 
 

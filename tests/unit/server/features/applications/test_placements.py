@@ -63,7 +63,7 @@ def run_of(name: str, host: str, version: str = CURRENT) -> RecordRun:
 
 
 async def placements(server: LocalServer) -> list[PlacementHealth]:
-    found = await server.features.diagnostics.applications()
+    found = await server.features.applications.listed()
     return found.applications[0].placements
 
 
@@ -337,7 +337,7 @@ async def test_cut_off_node_reports_nothing_and_begins_a_new_grace(server: Local
 
     with patch.object(Node, "is_cut_off", True):
         assert not problems(server)
-        assert (await server.features.diagnostics.applications()).is_cut_off
+        assert (await server.features.applications.listed()).is_cut_off
         await advance(2)
 
     await advance(13)
@@ -385,7 +385,7 @@ async def test_partial_release_is_shown_once_its_deploy_has_ended(
 ) -> None:
     await store_record(server, shop(unfinished=(FOLDER,), is_deploying=is_deploying))
 
-    [application] = (await server.features.diagnostics.applications()).applications
+    [application] = (await server.features.applications.listed()).applications
 
     assert application.is_unfinished != is_deploying
 
@@ -394,7 +394,7 @@ async def test_accepted_releases_are_listed_by_name(server: LocalServer) -> None
     releases = [RecordedRelease(folder=f"/srv/r{n}", is_accepted=n < 8) for n in range(1, 9)]
     await store_record(server, shop(current="/srv/r1", releases=tuple(releases)))
 
-    [application] = (await server.features.diagnostics.applications()).applications
+    [application] = (await server.features.applications.listed()).applications
 
     assert application.release == "r1"
     assert application.releases == ["r7", "r6", "r5", "r4", "r3", "r1"]
@@ -405,7 +405,7 @@ async def test_last_good_release_precedes_a_failed_one(server: LocalServer) -> N
     failed = {"/releases": ("/srv/r2",)}
     await store_record(server, shop(current="/srv/r2", releases=releases, rejections=failed))
 
-    [application] = (await server.features.diagnostics.applications()).applications
+    [application] = (await server.features.applications.listed()).applications
 
     assert (application.release, application.last_good_release) == ("r2", "r1")
 
@@ -428,7 +428,7 @@ async def test_deploy_is_not_interrupted_while_a_program_may_stop(server: LocalS
     await store_record(server, shop(is_deploying=True, stop_ms=60_000))
     await advance(DEPLOY_SILENCE_MS / 1000 + 30)
 
-    [application] = (await server.features.diagnostics.applications()).applications
+    [application] = (await server.features.applications.listed()).applications
 
     assert application.is_deploying
 
