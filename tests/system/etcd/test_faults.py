@@ -173,8 +173,9 @@ async def test_error_names_the_unreachable_endpoint(
 
 
 async def test_idle_node_reports_rejected_credentials_until_they_are_restored(
-    server: EtcdServer,
+    server: EtcdServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(log, "PROBE_S", 0.2)
     enable_auth(server)
     async with diskless(server.settings()) as a:
         server.ctl("user", "revoke-role", USER, "waypost")

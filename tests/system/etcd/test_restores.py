@@ -151,6 +151,7 @@ async def test_running_node_logs_in_again_and_names_the_restore(
 async def test_ordinary_restart_of_etcd_is_not_taken_for_a_restore(server: EtcdServer) -> None:
     async with diskless(server.settings()) as a:
         await a.add(1)
+        a.epoch.client.read_s = 0  # Report the outage without seconds of retries.
         server.kill()
         await wait_until(lambda: "EtcdFailing" in {each.kind for each in a.node.problems.current()})
         await asyncio.to_thread(server.start)
