@@ -95,10 +95,10 @@ class Machines:
                     "agent per machine, and give each machine its own host name or --name."
                 )
 
-        for twin in self._twins(report):
-            if is_live_agent(twin):
+        for other in self._sessions_with_same_key(report):
+            if is_live_agent(other):
                 raise Rejected(
-                    f"The agent of {twin.node!r} has the same id as this one. If --data-dir was "
+                    f"The agent of {other.node!r} has the same id as this one. If --data-dir was "
                     "copied from that machine, delete the copy and restart the agent. If the "
                     "machine was renamed, wait a few seconds."
                 )
@@ -201,7 +201,7 @@ class Machines:
         )
         return None if entry == before else structs.replace(entry, revision=0)
 
-    def _twins(self, report: agent_wire.AgentReport) -> list[CheckState]:
+    def _sessions_with_same_key(self, report: agent_wire.AgentReport) -> list[CheckState]:
         """Return the sessions that the sender's key has opened under other names."""
         names = self._node.catalog.nodes.with_node_id(_id_of(report.key))
         sessions = (self.session_of(name) for name in names if name != report.name)
@@ -222,17 +222,17 @@ class Machines:
                 host = address if _has_same_key(session, report.key) else ""
                 await self._remove(RemoveMachine(report.name, session.revision, host))
 
-        for twin in self._twins(report):
-            if is_live_agent(twin):
+        for other in self._sessions_with_same_key(report):
+            if is_live_agent(other):
                 continue
-            command = RemoveMachine(twin.node, twin.revision)
+            command = RemoveMachine(other.node, other.revision)
             if is_allowed(command):
                 await self._remove(command)
             else:
                 log.warning(
                     "The machine %r is now called %r, but its token does not cover the old name. "
                     "Remove the old name with 'waypost deregister --machine'.",
-                    twin.node,
+                    other.node,
                     report.name,
                 )
 

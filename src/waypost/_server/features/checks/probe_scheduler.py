@@ -1,8 +1,8 @@
 """Start the probes of this node's checks on time, within limits on their number and rate.
 
-The concurrent probes are limited by two separate pools, called *probe lanes*. If a critical check's
-probe times out, the check moves to the slow lane until its target responds. Unresponsive targets
-therefore cannot delay the probes of healthy targets. Each tenant has a share of each lane.
+The concurrent probes are limited by two separate pools, called *probe pools*. If a critical check's
+probe times out, the check moves to the slow pool until its target responds. Unresponsive targets
+therefore cannot delay the probes of healthy targets. Each tenant has a share of each pool.
 A probe that has a slot then waits for its turn from the pacer. ``schedule`` has the delays.
 """
 
@@ -39,11 +39,11 @@ _NO_AGENT: Final = ProbeResult(
 )
 
 
-class _Lane:
+class _Pool:
     """A limit on concurrent probes, with a queue of waiting checks.
 
     An ``account`` is the identity that owns a check. Checks without an owner, as in an open
-    registry, may use the whole lane.
+    registry, may use the whole pool.
     """
 
     def __init__(self, slots: int) -> None:
@@ -67,7 +67,7 @@ class ProbeScheduler:
     The state of each check is in its ``RosterEntry``. A check cycles through three states:
 
     1. Idle. Its ``timer`` calls ``probe_now``, which at once sets the timer for the next probe.
-    2. Waiting (``is_waiting``), only if its lane is full. It starts when a slot is released.
+    2. Waiting (``is_waiting``), only if its pool is full. It starts when a slot is released.
     3. Probing (``probes`` has one or two tasks). Each task waits for its turn, probes, and passes
        its result to ``Results.take``.
 
@@ -97,8 +97,8 @@ class ProbeScheduler:
         self._members = members
         self._prober = prober
         self._pacer = pacer
-        self._lane = _Lane(regular_slots)
-        self._slow_lane = _Lane(slow_slots)
+        self._pool = _Pool(regular_slots)
+        self._slow_pool = _Pool(slow_slots)
         self._random = random
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
@@ -112,8 +112,8 @@ class ProbeScheduler:
         self.probed = 0  # The number of probes that have finished.
 
     def clear_queues(self) -> None:
-        self._lane.waiting.clear()
-        self._slow_lane.waiting.clear()
+        self._pool.waiting.clear()
+        self._slow_pool.waiting.clear()
 
     def probe_in(self, entry: RosterEntry, delay_s: float) -> None:
         """Schedule a check's next probe, in place of the one that was scheduled."""
@@ -156,71 +156,71 @@ class ProbeScheduler:
 
     def _begin_or_queue(self, entry: RosterEntry) -> None:
         times_out = entry.is_slow and entry.state.status == "critical"
-        lane = self._slow_lane if times_out else self._lane
+        pool = self._slow_pool if times_out else self._pool
         entry.account = self._node.catalog.owners.owner_of_check(entry.key)
         entry.queued_s = self._loop.time()
-        if lane.has_room(entry.account):
-            self._begin_first(entry, lane)
+        if pool.has_room(entry.account):
+            self._begin_first(entry, pool)
         else:
             entry.is_waiting = True
-            lane.waiting.push(entry.account, entry)
+            pool.waiting.push(entry.account, entry)
 
-    def _begin_first(self, entry: RosterEntry, lane: _Lane) -> None:
-        """Start a regular probe in a lane that has room."""
+    def _begin_first(self, entry: RosterEntry, pool: _Pool) -> None:
+        """Start a regular probe in a pool that has room."""
         entry.is_waiting = False
         if entry.is_mine:
-            self._start_task(entry, lane, self._run_first(entry, lane))
+            self._start_task(entry, pool, self._run_first(entry, pool))
 
-    async def _run_first(self, entry: RosterEntry, lane: _Lane) -> None:
+    async def _run_first(self, entry: RosterEntry, pool: _Pool) -> None:
         """Run a regular probe in its turn, and schedule its confirmation if it needs one."""
-        await self._wait_for_turn(entry, lane)
-        if lane is self._lane:  # The slow lane delays its checks on purpose.
+        await self._wait_for_turn(entry, pool)
+        if pool is self._pool:  # The slow pool delays its checks on purpose.
             self._pacer.note_start(entry.state.check, entry.queued_s)
 
         entry.began_s = self._loop.time()
         if needs_confirmation(entry.state, entry.streak, is_shared=self._prober.is_shared(entry)):
             delay_s = confirmation_delay_s(entry.state.check)
             entry.confirmation_timer = self._loop.call_later(
-                delay_s, self._begin_confirmation, entry, lane
+                delay_s, self._begin_confirmation, entry, pool
             )
         await self._run(entry, entry.probing_member)
 
-    def _begin_confirmation(self, entry: RosterEntry, lane: _Lane) -> None:
-        """Start the confirmation probe on the next member, unless the lane is full."""
+    def _begin_confirmation(self, entry: RosterEntry, pool: _Pool) -> None:
+        """Start the confirmation probe on the next member, unless the pool is full."""
         entry.confirmation_timer = None
-        if lane.has_room(entry.account):
-            self._start_task(entry, lane, self._run_confirmation(entry, lane))
+        if pool.has_room(entry.account):
+            self._start_task(entry, pool, self._run_confirmation(entry, pool))
 
-    async def _run_confirmation(self, entry: RosterEntry, lane: _Lane) -> None:
+    async def _run_confirmation(self, entry: RosterEntry, pool: _Pool) -> None:
         next_member = member_after(entry.probing_member, self._members.living)
-        await self._wait_for_turn(entry, lane)
+        await self._wait_for_turn(entry, pool)
         await self._run(entry, next_member)
 
-    async def _wait_for_turn(self, entry: RosterEntry, lane: _Lane) -> None:
-        await self._pacer.wait_for_turn(entry.state.check, (tenant_of(entry.account), lane))
+    async def _wait_for_turn(self, entry: RosterEntry, pool: _Pool) -> None:
+        await self._pacer.wait_for_turn(entry.state.check, (tenant_of(entry.account), pool))
 
     def _start_task(
-        self, entry: RosterEntry, lane: _Lane, probe: Coroutine[None, None, None]
+        self, entry: RosterEntry, pool: _Pool, probe: Coroutine[None, None, None]
     ) -> None:
-        lane.count(entry.account, 1)
+        pool.count(entry.account, 1)
         task = self._loop.create_task(probe)
         entry.probes.add(task)
         self._tasks.add(task)
-        task.add_done_callback(partial(self._on_task_done, entry, entry.account, lane))
+        task.add_done_callback(partial(self._on_task_done, entry, entry.account, pool))
 
     def _on_task_done(
-        self, entry: RosterEntry, account: str, lane: _Lane, task: asyncio.Task[None]
+        self, entry: RosterEntry, account: str, pool: _Pool, task: asyncio.Task[None]
     ) -> None:
         """Release a finished probe's slot, and start the probes that were waiting."""
         entry.probes.discard(task)
         self._tasks.discard(task)
-        lane.count(account, -1)
+        pool.count(account, -1)
 
-        while lane.free:
-            waiting = lane.waiting.pop(lane.shares)
+        while pool.free:
+            waiting = pool.waiting.pop(pool.shares)
             if waiting is None:
                 break
-            self._begin_first(waiting, lane)
+            self._begin_first(waiting, pool)
 
         if entry.is_late:
             self.probe_now(entry)

@@ -30,11 +30,11 @@ from waypost._client.probes.probe_result import ProbeResult
 from waypost._server.catalog.instances.checks import confirmed_by
 from waypost._server.features.checks.roster import RosterEntry
 from waypost._server.features.checks.schedule import (
-    RECHECKS_LAST_MS,
+    RECOVERY_PROBES_LAST_MS,
     confirmation_delay_s,
     grace_delay_s,
     is_other_failure,
-    recheck_s,
+    recovery_interval_s,
     update_streak,
 )
 from waypost._server.registry.node import Node
@@ -110,7 +110,9 @@ class Results:
 
         is_decided = self._count(entry, state, result)
         if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
-            self._probe_in(entry, recheck_s(state.check))  # Notice the service's recovery sooner.
+            self._probe_in(
+                entry, recovery_interval_s(state.check)
+            )  # Notice the service's recovery sooner.
 
         is_catalog_change = is_from_catalog and result.status != state.status
         if is_decided or is_catalog_change or _has_new_cause(state, result):
@@ -169,7 +171,7 @@ class Results:
         age_ms = node.writes.cluster_ms(node.clock()) - state.since_ms
 
         if state.status == "critical":
-            is_new = age_ms < RECHECKS_LAST_MS
+            is_new = age_ms < RECOVERY_PROBES_LAST_MS
         else:
             # Wait until the check is about to turn critical. Faster probes before that would
             # shorten the outage that ``down_after`` is meant to tolerate.

@@ -44,13 +44,13 @@ LATEST: Final = 0.99
 
 # How many times per interval a service's only instance is probed after it has failed. These
 # *rechecks* notice the service's recovery sooner than the regular probes would.
-_RECHECKS_PER_INTERVAL: Final = 5
+_RECOVERY_PROBES_PER_INTERVAL: Final = 5
 
 # The minimum time between rechecks, which bounds their load. It is HAProxy's default interval.
-_RECHECK_S_MIN: Final = 2.0
+_RECOVERY_INTERVAL_S_MIN: Final = 2.0
 
 # How long rechecks continue. After a longer outage, one more interval matters little.
-RECHECKS_LAST_MS: Final = 300_000
+RECOVERY_PROBES_LAST_MS: Final = 300_000
 
 # The part of an output that quotes the target, and may differ in every response.
 _QUOTED: Final = re.compile(r" (?:Location|Output): .*", re.DOTALL)
@@ -71,10 +71,12 @@ def next_s(check: Check, fraction: float) -> float:
     return room_s * (EARLIEST + (LATEST - EARLIEST) * fraction)
 
 
-def recheck_s(check: Check) -> float:
+def recovery_interval_s(check: Check) -> float:
     """Return the seconds until the next probe, while a check's failure keeps its service down."""
     interval_s = next_s(check, 0)
-    return min(interval_s, max(_RECHECK_S_MIN, interval_s / _RECHECKS_PER_INTERVAL))
+    return min(
+        interval_s, max(_RECOVERY_INTERVAL_S_MIN, interval_s / _RECOVERY_PROBES_PER_INTERVAL)
+    )
 
 
 def grace_delay_s(check: Check, left_s: float) -> float:

@@ -302,7 +302,7 @@ class _LatencyComparison:
         for calls in self._paths.values():
             baseline = _take_baseline(calls, current)
             # Without a baseline, the new version's calls stay pending until a later round.
-            if _timed(baseline.recent):
+            if _latency_count(baseline.recent):
                 self._compare_path(calls.pending_warm, calls.pending_cold, baseline, current)
                 calls.pending_warm = Counts()
                 calls.pending_cold = Counts()
@@ -310,19 +310,21 @@ class _LatencyComparison:
     def _compare_path(
         self, warm: Counts, cold: Counts, baseline: _Baseline, current: _Round
     ) -> None:
-        self.warm_count += _timed(warm)
+        self.warm_count += _latency_count(warm)
         if baseline.is_same_path:
-            self.same_path_count += _timed(warm) + _timed(cold)
+            self.same_path_count += _latency_count(warm) + _latency_count(cold)
         else:
-            self.other_path_count += _timed(warm) + _timed(cold)
+            self.other_path_count += _latency_count(warm) + _latency_count(cold)
 
-        if _timed(warm):
+        if _latency_count(warm):
             self._compare_warm(warm, baseline, current)
         # The test for cold instances compares means, so both versions must serve similar calls.
         are_calls_similar = current.share_repaired() <= _REPAIRED_MAX and current.skew <= _SKEW_MAX
-        if _timed(cold) and are_calls_similar:
+        if _latency_count(cold) and are_calls_similar:
             reference = self._cold_reference_bucket(baseline)
-            self.cold_calls.add(cold.latency, reference, _timed(baseline.recent), current.interval)
+            self.cold_calls.add(
+                cold.latency, reference, _latency_count(baseline.recent), current.interval
+            )
 
     def _compare_warm(self, warm: Counts, baseline: _Baseline, current: _Round) -> None:
         """Test each percentile by counting the slow calls of both versions.
@@ -331,9 +333,9 @@ class _LatencyComparison:
         plus the tolerated slowdown. A version that is just as slow as is tolerated thus has the
         same share of slow calls as the old one, and any more are evidence against it.
         """
-        old_count = _timed(baseline.recent)
+        old_count = _latency_count(baseline.recent)
         # With equal shares of slow calls, their ratio equals the ratio of all calls.
-        odds = current.skew * _timed(warm) / old_count
+        odds = current.skew * _latency_count(warm) / old_count
         repaired_count = current.share_repaired() * old_count
 
         for percentile in _PERCENTILES:
@@ -358,7 +360,9 @@ class _LatencyComparison:
         That is the old version's mean latency, plus the allowances of the plan and of the path.
         """
         old = baseline.recent
-        mean_bucket = sum(bucket * count for bucket, count in old.latency.items()) / _timed(old)
+        mean_bucket = sum(bucket * count for bucket, count in old.latency.items()) / _latency_count(
+            old
+        )
 
         # Buckets are logarithmic, so the allowances must be applied in seconds.
         mean_s = upper_bound_s(mean_bucket)
@@ -381,7 +385,7 @@ def _take_baseline(calls: _PathCalls, current: _Round) -> _Baseline:
     return _Baseline(current.old, current.all_old, is_same_path=False)
 
 
-def _timed(counts: Counts) -> int:
+def _latency_count(counts: Counts) -> int:
     return sum(counts.latency.values())
 
 

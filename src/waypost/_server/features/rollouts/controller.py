@@ -136,15 +136,13 @@ class RolloutController:
 
         if progress is None or _attempt_of(progress.rollout) != _attempt_of(rule.rollout):
             may_operate = partial(self._may_operate, service)
-            progress = Progress(
-                rule, self.now_ms, may_operate, silence_ms=self._silence_ms(service)
-            )
+            progress = Progress(rule, self.now_ms, may_operate, idle_ms=self._idle_ms(service))
             self._active[service] = progress
         else:
             progress.follow(rule)
         return progress
 
-    def _silence_ms(self, service: ServiceName) -> int:
+    def _idle_ms(self, service: ServiceName) -> int:
         """Return the time for which a service is known to have had no calls."""
         since_ns = max(self._called_ns.get(service, 0), self._hearing_since_ns)
         return max(0, self._node.clock() - since_ns) // 10**6

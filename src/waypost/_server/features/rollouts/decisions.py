@@ -52,8 +52,8 @@ CHECK_FAILURES_MAX: Final = 3
 
 def hold_ms(progress: Progress) -> int:
     """Return the current step's hold, which may be shorter if nobody calls the service."""
-    is_silent = progress.silence_ms >= holds.SILENCE_MS
-    return holds.hold_of(progress.rollout.plan, progress.rollout.step, is_silent=is_silent)
+    is_idle = progress.idle_ms >= holds.IDLE_MS
+    return holds.hold_of(progress.rollout.plan, progress.rollout.step, is_idle=is_idle)
 
 
 def hold_left_ms(progress: Progress) -> int:
@@ -62,14 +62,14 @@ def hold_left_ms(progress: Progress) -> int:
 
 def _concern_of(progress: Progress) -> str:
     """Return the reason that a status shows: an obstacle, or else a suspicion."""
-    if obstacle := _obstacle_of(progress):
-        return obstacle
+    if reason := _reason_to_wait(progress):
+        return reason
 
     suspicion = _suspicion_of(progress)
     return f"{suspicion}." if suspicion else ""
 
 
-def _obstacle_of(progress: Progress) -> str:
+def _reason_to_wait(progress: Progress) -> str:
     """Return the reason why the step cannot end, apart from its hold, or ""."""
     if not progress.is_healthy:
         return f"Version {progress.rollout.version} has no healthy instance."
@@ -79,10 +79,10 @@ def _obstacle_of(progress: Progress) -> str:
         return f"Waiting for the external check to pass. {progress.check.failure}".strip()
 
     is_last_step = progress.rollout.step + 1 == len(progress.rollout.plan.steps)
-    return _obstacle_to_verdict(progress) if is_last_step else _obstacle_to_next_step(progress)
+    return _reason_to_delay_verdict(progress) if is_last_step else _reason_to_delay_step(progress)
 
 
-def _obstacle_to_next_step(progress: Progress) -> str:
+def _reason_to_delay_step(progress: Progress) -> str:
     if progress.step_ms < SUSPECTED_STEP_MS:
         suspicion = _suspicion_of(progress)
         if suspicion:
@@ -90,7 +90,7 @@ def _obstacle_to_next_step(progress: Progress) -> str:
     return ""
 
 
-def _obstacle_to_verdict(progress: Progress) -> str:
+def _reason_to_delay_verdict(progress: Progress) -> str:
     """Return the reason why the last step must continue after its hold, or ""."""
     version = progress.rollout.version
     plan = progress.rollout.plan
@@ -185,7 +185,7 @@ def decide(progress: Progress, now_ms: int, fleet: Fleet) -> RoutingRule | None:
         return None
     if accepted := _after_repair(progress):
         return accepted
-    if hold_left_ms(progress) or _obstacle_of(progress):
+    if hold_left_ms(progress) or _reason_to_wait(progress):
         return None
 
     step = rollout.step + 1

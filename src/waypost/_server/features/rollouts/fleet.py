@@ -190,8 +190,8 @@ class Restarts:
         if member is not None and member.is_critical:
             self.count += 1
         else:
-            is_silent = member is not None and member.is_suspect
-            self._missing[process] = now_ms + (RESTARTED_MS if is_silent else REPLACED_MS)
+            is_suspect = member is not None and member.is_suspect
+            self._missing[process] = now_ms + (RESTARTED_MS if is_suspect else REPLACED_MS)
 
     def _note_appeared(self, appeared: Iterable[_Process]) -> list[_Process]:
         """Count the replacements among newly healthy processes. Return those that have started."""

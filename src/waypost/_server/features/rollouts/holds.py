@@ -14,20 +14,20 @@ SHORT_STEP_MS: Final = 10_000
 LAST_STEP_MS: Final = 80_000
 # The default hold under an external check, whose metrics need time to show a step's effect.
 CHECKED_STEP_MS: Final = 55_000
-# After this time without a call, a service counts as silent, and is unlikely to get calls soon.
-SILENCE_MS: Final = 60_000
-# The default sum of all holds of a silent service. An early crash still shows in this time.
-SILENT_CANARY_MS: Final = 30_000
+# After this time without a call, a service counts as idle, and is unlikely to get calls soon.
+IDLE_MS: Final = 60_000
+# The default sum of all holds of an idle service. An early crash still shows in this time.
+IDLE_CANARY_MS: Final = 30_000
 # The default time for which a canary stays on trial if one of its instances has restarted. One
 # restart does not fail a version, but three can. An instance that crashes every minute or so has
 # ample time to reach that number.
 RESTARTED_CANARY_MS: Final = 330_000
 
 
-def hold_of(plan: RolloutPlan, step: int, *, is_silent: bool = False) -> int:
+def hold_of(plan: RolloutPlan, step: int, *, is_idle: bool = False) -> int:
     """Return a step's hold in milliseconds. The first step includes the plan's warm-up.
 
-    ``is_silent`` is True if nobody has called the service for ``SILENCE_MS``.
+    ``is_idle`` is True if nobody has called the service for ``IDLE_MS``.
     """
     warm_up_ms = plan.warm_up_ms if step == 0 else 0
     if plan.hold_ms is not None:
@@ -37,10 +37,10 @@ def hold_of(plan: RolloutPlan, step: int, *, is_silent: bool = False) -> int:
     if step + 1 < len(plan.steps):
         return warm_up_ms + SHORT_STEP_MS
 
-    # A silent service gets a shorter last step, because waiting would bring no calls. A plan that
+    # An idle service gets a shorter last step, because waiting would bring no calls. A plan that
     # requires evidence keeps the full hold, because it rejects a version that had too few calls.
-    if is_silent and not plan.require_evidence:
-        remaining_ms = SILENT_CANARY_MS - step * SHORT_STEP_MS
+    if is_idle and not plan.require_evidence:
+        remaining_ms = IDLE_CANARY_MS - step * SHORT_STEP_MS
         return warm_up_ms + max(SHORT_STEP_MS, remaining_ms)
     return warm_up_ms + LAST_STEP_MS
 

@@ -127,12 +127,12 @@ class Progress:
         now_ms: int,
         may_operate: Callable[[str], bool],
         *,
-        silence_ms: int = 0,
+        idle_ms: int = 0,
     ) -> None:
         """Begin to observe the canary of ``rule``.
 
         ``may_operate`` returns True for the identities that could abort the rollout anyway.
-        ``silence_ms`` is the time for which the service is known to have had no calls.
+        ``idle_ms`` is the time for which the service is known to have had no calls.
         """
         rollout = rule.rollout
         assert rollout is not None
@@ -149,7 +149,7 @@ class Progress:
         # The time of the latest decision, which serves as the current time until the next one.
         self.decided_at_ms = now_ms
         # The latest time at which the service may have had a call.
-        self.called_at_ms = now_ms - silence_ms
+        self.called_at_ms = now_ms - idle_ms
 
         # The time for which the canary has had a healthy instance.
         self.healthy_ms = earlier_steps_ms
@@ -291,7 +291,7 @@ class Progress:
             self.unhealthy_ms += elapsed_ms
 
     @property
-    def silence_ms(self) -> int:
+    def idle_ms(self) -> int:
         """The time for which the service is known to have had no calls."""
         return self.decided_at_ms - self.called_at_ms
 
