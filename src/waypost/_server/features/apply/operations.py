@@ -1,14 +1,12 @@
-"""Compare, apply and export the configuration: programs, identities and trust rules.
+"""Validate a configuration, compare it with the catalog, and commit the changes.
 
-The catalog's ``plan`` decides on the changes. This module adds the checks that need the network and
-the warnings, shows stored entries without their secrets, and writes nothing to the log if nothing
-would change.
+The catalog's ``plan`` decides on the changes. This module adds the checks that need the network or
+other nodes, and writes nothing to the log if nothing would change.
 """
 
-import asyncio
 from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,7 +20,6 @@ from waypost._base.protocol.native.configuration import (
     validate_header,
 )
 from waypost._base.protocol.native.declarations import (
-    NAMED_KINDS,
     WEBHOOKS,
     DeclaredService,
     Entry,
@@ -30,157 +27,35 @@ from waypost._base.protocol.native.declarations import (
     EntryKey,
     key_text,
 )
-from waypost._base.protocol.routing.rollouts import HOW_TO_REPORT
 from waypost._server.catalog.access.grants import viewed_namespace
 from waypost._server.catalog.configuration.declarations import (
     Applier,
     applier_of,
     plan,
-    stored_entry,
-    stored_keys,
 )
-from waypost._server.catalog.state import Catalog
 from waypost._server.features.access.identities import IdentityOperations
 from waypost._server.features.access.trusted_issuers import TrustedIssuers
+from waypost._server.features.apply.stored_entries import (
+    describe_changes,
+    export,
+    may_review,
+    shown_entry,
+    with_visible_identities,
+)
+from waypost._server.features.apply.warnings import (
+    evidence_warnings,
+    follow_up_warnings,
+    prune_warnings,
+)
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.mtls.service_certificates import require_secured
 from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, visible_identities
-from waypost._server.registry.auth.visible_identities import HIDDEN, VisibleIdentities
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.transport.webhooks import Webhooks
 from waypost.errors import Denied, Invalid, Rejected
-from waypost.model import ServiceName, namespace_of
-
-# A `wanted` entry that makes `_shown_entry` include the `mtls` setting of a service.
-_WITH_MTLS: Final = DeclaredService(mtls="enforced")
-
-
-async def export(catalog: Catalog, applier: Applier, namespace: str) -> ConfigurationResult:
-    """Return the stored entries that an applier may read. The namespace "" selects all."""
-    changes = list[EntryChange]()
-    entries = dict[EntryKey, Entry]()
-    async for key in cooperatively(stored_keys(catalog)):
-        kind, name = key
-        source = catalog.declarations.sources.get(key)
-        is_selected = (
-            not namespace
-            or (kind in NAMED_KINDS and namespace_of(name) == namespace)
-            # Applying the export with --prune would otherwise remove the entry.
-            or (source is not None and source.namespace == namespace)
-        )
-        if not is_selected or not applier.may_read(key):
-            continue
-
-        # Export the ``mtls`` setting only for the services that enforce mutual TLS.
-        wanted = _WITH_MTLS if name in catalog.enforced else None
-        if entry := _shown_entry(catalog, key, wanted):
-            changes.append(EntryChange(kind, name, "keep", source))
-            entries[key] = entry
-
-    warnings = [
-        f"The service {name!r} enforces mutual TLS, but is not declared. To keep that in a "
-        'file, declare it with mtls = "enforced".'
-        async for name in cooperatively(list(catalog.enforced))
-        if name not in catalog.declarations.services
-        and namespace in ("", namespace_of(name))
-        and applier.may_read(("services", name))
-    ]
-    return ConfigurationResult(changes, Apply(source="").with_entries(entries), warnings)
-
-
-def _describe_changes(
-    catalog: Catalog, command: Apply, changes: list[EntryChange]
-) -> ConfigurationResult:
-    """Return the planned changes, with the stored values of the entries that they affect."""
-    wanted = command.entries()
-    entries = dict[EntryKey, Entry]()
-    for change in changes:
-        if change.action == "keep":
-            continue
-        if entry := _shown_entry(catalog, change.key, wanted.get(change.key)):
-            entries[change.key] = entry
-    return ConfigurationResult(changes, Apply(source="").with_entries(entries))
-
-
-def _shown_entry(catalog: Catalog, key: EntryKey, wanted: Entry | None) -> Entry | None:
-    """Return a stored entry without its secrets, or None if it does not exist.
-
-    A service includes its ``mtls`` setting only if the ``wanted`` entry has one too.
-    """
-    entry = stored_entry(catalog, key, wanted)
-    return entry.without_secrets if isinstance(entry, DeclaredService) else entry
-
-
-def _may_review(catalog: Catalog, viewer: Applier, key: EntryKey, wanted: Entry | None) -> bool:
-    """Return True if a viewer with a namespace may compare an entry with the stored one."""
-    kind, _ = key
-    if kind != "identities":
-        return viewer.may_read(key)
-    entries = wanted, stored_entry(catalog, key, wanted)
-    namespace = viewer.grants.namespace
-    return all(entry.namespace == namespace for entry in entries if isinstance(entry, Grants))
-
-
-def _with_visible_identities(
-    result: ConfigurationResult, visible: VisibleIdentities
-) -> ConfigurationResult:
-    """Hide the owners of entries, and the names in grants, that the applier may not see."""
-    changes = [
-        change
-        if change.owner is None or visible.shows(change.owner.identity)
-        else replace(change, owner=replace(change.owner, identity=HIDDEN))
-        for change in result.changes
-    ]
-    grants = {name: visible.grants_of(each) for name, each in result.stored.identities.items()}
-    return replace(result, changes=changes, stored=replace(result.stored, identities=grants))
-
-
-def _evidence_warnings(
-    command: Apply, callers_of: Callable[[ServiceName], Sequence[str]]
-) -> list[str]:
-    """Warn about each service whose rollouts need the reports of callers, although it has none."""
-    return [
-        f"No caller of {name!r} has reported calls. Until one does, require_evidence rejects "
-        f"every new version. {HOW_TO_REPORT}"
-        for name, service in command.services.items()
-        if service.rollout and service.rollout.require_evidence and not callers_of(name)
-    ]
-
-
-def _prune_warnings(catalog: Catalog, configuration: Apply, applier: Applier) -> list[str]:
-    """Warn if a prune leaves identities behind, because only an admin may remove them."""
-    if applier.grants.admin or not configuration.prunes:
-        return []
-
-    warning = "An identity that is no longer in the files keeps its grants. Let an admin prune."
-    for (kind, name), source in catalog.declarations.sources.items():
-        is_own_identity = kind == "identities" and source.name == configuration.source
-        if is_own_identity and name not in configuration.identities:
-            return [warning]
-    return []
-
-
-async def _follow_up_warnings(
-    issuers: TrustedIssuers, command: Apply, writes: list[EntryChange]
-) -> list[str]:
-    """Load the keys of the trust rules that were written, and list what the admin must still do."""
-    rules = [command.trust[change.name] for change in writes if change.kind == "trust"]
-    failures = await asyncio.gather(*map(issuers.load, rules))
-    warnings = [
-        f"The trust rule {rule.name!r} was saved, but the node cannot load its keys "
-        f"({failure}). Repair the issuer, or correct the rule."
-        for rule, failure in zip(rules, failures, strict=True)
-        if failure
-    ]
-
-    for change in writes:
-        is_new_identity = change.kind == "identities" and change.action == "add"
-        if is_new_identity and change.name not in WITHOUT_TOKEN:
-            name = change.name
-            warnings.append(f"The identity {name!r} has no token yet. Run 'waypost rotate {name}'.")
-    return warnings
+from waypost.model import ServiceName
 
 
 class _Plan(NamedTuple):
@@ -261,7 +136,7 @@ class ApplyOperations:
             result = await self._diff(request, applier)
         else:
             result = await self._apply(request, applier)
-        return _with_visible_identities(result, visible_identities(self._node))
+        return with_visible_identities(result, visible_identities(self._node))
 
     async def _diff(self, request: ConfigurationRequest, applier: Applier) -> ConfigurationResult:
         """Return the changes that an apply would make, and the reason why it would be refused."""
@@ -291,15 +166,15 @@ class ApplyOperations:
         for (kind, written_name), written in configuration.entries().items():
             with _naming_entry((kind, written_name)):
                 name, entry = validate_entry(written_name, written)
-            if not _may_review(catalog, applier, (kind, name), entry):
+            if not may_review(catalog, applier, (kind, name), entry):
                 raise Denied(
                     f"{key_text((kind, name))}: The entry is outside the namespace "
                     f"{applier.grants.namespace!r}. Use a viewer without a namespace."
                 )
 
         command, changes, result = await self._plan(configuration, as_admin)
-        changes = [change for change in changes if _may_review(catalog, applier, change.key, None)]
-        return replace(_describe_changes(catalog, command, changes), warnings=result.warnings)
+        changes = [change for change in changes if may_review(catalog, applier, change.key, None)]
+        return replace(describe_changes(catalog, command, changes), warnings=result.warnings)
 
     async def _apply(self, request: ConfigurationRequest, applier: Applier) -> ConfigurationResult:
         """Check the changes, and commit them if there are any."""
@@ -322,9 +197,9 @@ class ApplyOperations:
             raise error_of(changes)
         self._refuse_silent_replacement(command, changes)
 
-        warnings = _evidence_warnings(command, self._callers_of)
-        warnings += _prune_warnings(self._node.catalog, configuration, applier)
-        result = replace(_describe_changes(self._node.catalog, command, changes), warnings=warnings)
+        warnings = evidence_warnings(command, self._callers_of)
+        warnings += prune_warnings(self._node.catalog, configuration, applier)
+        result = replace(describe_changes(self._node.catalog, command, changes), warnings=warnings)
         return _Plan(command, changes, result)
 
     async def _commit(
@@ -337,7 +212,7 @@ class ApplyOperations:
         if any(change.is_write and change.kind == "trust" for change in changes):
             await self._identities.purge_revoked()
 
-        warnings = await _follow_up_warnings(self._issuers, command, _stored_by(changes))
+        warnings = await follow_up_warnings(self._issuers, command, _stored_by(changes))
         return replace(planned, enforced=newly_enforced, warnings=planned.warnings + warnings)
 
     def _refuse_silent_replacement(self, command: Apply, changes: list[EntryChange]) -> None:
@@ -402,7 +277,7 @@ class ApplyOperations:
         is_pipeline = applier.grants.operate and not applier.grants.admin
         if not is_pipeline or kind != "identities":
             return False
-        return entry == _shown_entry(self._node.catalog, key, wanted=None)
+        return entry == shown_entry(self._node.catalog, key, wanted=None)
 
     def _with_stored_urls(self, name: str, service: DeclaredService) -> DeclaredService:
         """Fill in the missing webhook URLs of a service from its stored declaration.
