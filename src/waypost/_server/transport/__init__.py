@@ -10,5 +10,5 @@ peer receives it in ``peer_inbound``, and passes it to its ``PeerListener``. If 
 without TLS, its credentials have no key.
 
 Connections to the addresses that clients have registered go through the ``dialer``, which obeys
-``allowed_addresses``.
+``allowed_addresses``. So do the requests to ``webhooks``.
 """

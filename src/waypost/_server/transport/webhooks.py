@@ -25,7 +25,7 @@ _HEADERS: Final = {"content-type": "application/json", "user-agent": "Waypost we
 class Webhooks:
     """Sends requests to webhooks.
 
-    A *webhook origin* limits the addresses to which a node may connect for a webhook, as
+    The argument ``origin`` limits the addresses to which a node may connect for a webhook, as
     ``Check.registered_from`` does for a check.
     """
 

@@ -10,14 +10,10 @@ A workload logs in with a JWT, and receives a short-lived token:
 
 A person logs in to the console with a token, and receives a signed cookie (``console_logins``).
 
-An admin changes access one request at a time (``identities``) or from files (``configuration``).
-Both first ask ``in_use`` whether the change would cut off a client. ``protection`` tells the
-inbound proxies of mutual TLS who may call their services.
+An admin changes identities, tokens and trust rules through ``identities``, which first asks
+``in_use`` whether the change would cut off a client. ``refused_logins`` reports expired
+credentials, and ``securing`` keeps a new node closed until the registry requires authentication.
 
-Terms:
-
-- A *JWT subject* is the claim ``sub``. A trust rule extracts a name from the claims, and the
-  workload gets the identity ``name@rule``. Several subjects can share a name.
-- A rule's *key source* says where its keys come from. Several rules may share one.
-- An instance that has left the catalog without having stopped counts as lost, and may still serve.
+A trust rule extracts a name from a JWT's claims, and the workload gets the identity ``name@rule``.
+Several subjects (the claim ``sub``) can share a name, and several rules the source of their keys.
 """

@@ -5,8 +5,9 @@ and the hash of the token that logged in, so every node can verify it, and it en
 A login writes nothing, because operators need the console most when the cluster has no quorum. Only
 logouts are replicated.
 
-The signature also covers a *page key*, which the text does not contain. Browsers send a cookie to
-every port of a host, so other applications there receive the text, and it must be useless alone.
+The signature also covers ``page_key``, which the console's page keeps, and the text lacks.
+Browsers send a cookie to every port of a host, so other applications there receive the text, and it
+must be useless alone.
 """
 
 import hmac

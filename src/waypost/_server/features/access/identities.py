@@ -7,8 +7,8 @@ There are three security modes:
 - In mixed mode, the nodes authenticate each other with the cluster secret.
 - In enforced mode, the grants also limit every client.
 
-A node has a fingerprint if the cluster has a secret. A registry is *reopened* if it has a secret,
-but has returned to open mode.
+A node has a fingerprint if the cluster has a secret. It keeps both if the registry returns to open
+mode (``is_reopened``).
 """
 
 import asyncio

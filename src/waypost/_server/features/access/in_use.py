@@ -1,18 +1,17 @@
 """Refuse a change of access if a client could no longer do what it does now.
 
-There is no rule per command. The command is applied to a copy of the access tables, and whatever
-the copy lacks is its *access loss*. The loss is then compared with four groups of clients:
+There is no rule per command. The command is applied to a copy of the access tables, and ``Loss``
+lists whatever the copy lacks. That is then compared with four groups of clients:
 
 - Connected clients. Each node checks its own.
-- *Disconnected* providers, which have instances but no connection at the moment. They are found
-  through their sessions in the catalog, and may be unable to log in again.
-- *Moved* clients, which have recently departed from one node and are connected again. The new node
-  may not have seen yet which services they use, but the old node remembers that.
+- Providers that have instances but no connection at the moment. They are found through their
+  sessions in the catalog, and may be unable to log in again.
+- Clients that have recently moved from one node to another. The new node may not have seen yet
+  which services they use, but the old node remembers that.
 - Owners of instances and locks in the catalog. They count even while their node is down.
 
 Here, a need is a pair of an action and a name, and an action is a request kind with its verb (see
-``auth.needs``). An *effect* is the end of a sentence about a client, such as "would be revoked", or
-"" for none.
+``auth.needs``).
 
 The result has one line of text for each affected client. It names the clients of all tenants, so
 only admins and viewers may receive it.
@@ -184,7 +183,10 @@ def _includes(new: Grants, old: Grants) -> bool:
 
 
 class _LossEffects:
-    """Finds the effects of one loss of access on the clients of this node."""
+    """Finds the effects of one loss of access on the clients of this node.
+
+    Each is the end of a sentence about a client, such as "would be revoked", or "" for none.
+    """
 
     def __init__(self, registry: NodeRegistry, loss: Loss) -> None:
         self._registry = registry

@@ -4,8 +4,8 @@ Only a credential that was once valid counts, so a forged one cannot raise a pro
 that a node closes because its token has expired counts too, which covers the clients that never
 try again. Each node repeats its problems to its peers, so that all nodes report them.
 
-An identity without any valid token is *locked out*, which is an error. If it still has a valid
-token, only some of its clients use an expired one, which is a warning.
+The problem is an error if the identity has no valid token left. If it still has one, only some of
+its clients use an expired one, which is a warning.
 """
 
 from math import inf

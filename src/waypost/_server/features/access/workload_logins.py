@@ -2,14 +2,14 @@
 
 A login receives one of three kinds of token:
 
-1. A *shared token with claims* is the normal case. Cluster time is divided into periods of a third
-   of the rule's token lifetime. The token is derived from the cluster secret, the period and the
-   accepted claims, including the subject. All replicas of a workload thus receive the same token,
-   and only the first login in a period writes to the log. The token records its claims, so that a
-   change of the rule ends only the tokens that no longer match.
-2. A *shared token without claims* is the same for all subjects of an identity. It is the fallback
-   if the claims are too large, or if the identity has too many tokens.
-3. An *own token* is random. A Consul client receives one, because it logs out when it stops. If its
+1. Normally, the replicas of a workload share a token. Cluster time is divided into periods of a
+   third of the rule's token lifetime. The token is derived from the cluster secret, the period and
+   the accepted claims, including the subject. All replicas of a workload thus receive the same
+   token, and only the first login in a period writes to the log. The token records its claims, so
+   that a change of the rule ends only the tokens that no longer match.
+2. If the claims are too large, or if the identity has too many tokens, all of its subjects share
+   one token, which records no claims.
+3. A Consul client receives a random token of its own, because it logs out when it stops. If its
    identity has too many tokens, it falls back to a shared one. This can happen because Nomad does
    not always log out, and an abandoned token cannot be told from an idle one.
 

@@ -2,9 +2,9 @@
 
 A report identifies its sender by two random values:
 
-- The *agent key* is stored in the agent's data directory, so it survives restarts. The agent's
-  public id is derived from it.
-- The *agent run* is different for each process of the agent.
+- The ``key`` is stored in the agent's data directory, so it survives restarts. The agent's public
+  id is derived from it.
+- The ``run`` is different for each process of the agent.
 
 The session records the run, and a hash of the key and the machine's name. Another agent can copy a
 public id, but cannot compute that hash without the key. Both values are optional, and a
@@ -20,9 +20,9 @@ If a sender reports under a name that already has a session, there are four case
 4. The session has expired, and has another address. With the same key, the machine has moved, and
    its instances at the old address are removed. With another key, the old machine is removed.
 
-A *twin* is a session with the same key under another name. A live twin means that the data
-directory was copied, and an expired twin means that the machine was renamed. The agent of a moved
-or renamed machine registers its services again.
+A session under another name may have the same key. If it is alive, the data directory was copied,
+and if it has expired, the machine was renamed. The agent of a moved or renamed machine registers
+its services again.
 """
 
 import logging

@@ -7,8 +7,8 @@ A busy machine must not lose its session, so the cost of a report does not grow 
 instances and checks. For the same reason, a report is exempt from the limits on the agent's other
 requests, such as check results and DNS queries.
 
-The response has a version of the machine's listing, and a summary of the changes to services.
-``change_counters`` describes the summary.
+The response has a version of the machine's instances and checks, and a summary of the changes to
+services. ``change_counters`` describes the summary.
 """
 
 import secrets
@@ -63,7 +63,7 @@ _REVOKING: Final = (
     SetAccess,
 )
 
-# The size of a listing's random version. At this size, two versions practically never collide.
+# The size of a machine's random version. At this size, two versions practically never collide.
 _VERSION_BYTES: Final = 8
 
 
@@ -107,8 +107,8 @@ def _may_revoke_access(applied: Applied) -> bool:
     return False
 
 
-class _ListingVersions:
-    """A random value for each machine, which changes whenever its listing may have changed."""
+class _MachineVersions:
+    """A random value per machine, which changes whenever its ``AgentEntries`` may have changed."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -153,7 +153,7 @@ class AgentOperations:
         self.machines = Machines(registry)
         self.machine_checks = MachineChecks(registry, self.machines)
         self._changes = _ChangeSummary(registry)
-        self._versions = _ListingVersions(self._node)
+        self._versions = _MachineVersions(self._node)
 
     def attach(self) -> None:
         self._versions.attach()

@@ -269,9 +269,9 @@ class ApplyOperations:
     def _is_skipped_for_pipeline(self, key: EntryKey, entry: Entry, applier: Applier) -> bool:
         """Return True if an entry is an unchanged identity, and the applier is a pipeline.
 
-        A *pipeline* may operate services, but is not an admin. A file also declares the identities
-        of its programs, which only an admin may do. Without the unchanged identities, a pipeline
-        can apply the same file as an admin.
+        A CI pipeline's identity may operate services, but is not an admin. A file also declares the
+        identities of its programs, which only an admin may do. Without the unchanged identities, a
+        pipeline can apply the same file as an admin.
         """
         kind, _ = key
         is_pipeline = applier.grants.operate and not applier.grants.admin

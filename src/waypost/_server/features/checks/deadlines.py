@@ -3,11 +3,11 @@
 A renewal that confirms the current status only moves a deadline in memory, and is not written to
 the log. An expired check becomes critical and silent.
 
-A check with ``deregister_after_ms`` is *reaped* once it has been critical for that long: its
-instance is removed, or its machine if the check is the session of an agent. A wrong removal is
-often permanent, because many providers never register again. The wait therefore begins again
-whenever a good result could not have arrived, for example while the check's agent is down. It also
-begins again while the catalog keeps a suspect instance in use.
+Once a check has been critical for its ``deregister_after_ms``, ``Reaper`` removes its instance, or
+its machine if the check is the session of an agent. A wrong removal is often permanent, because
+many providers never register again. The wait therefore begins again whenever a good result could
+not have arrived, for example while the check's agent is down. It also begins again while the
+catalog keeps a suspect instance in use.
 """
 
 import asyncio

@@ -1,9 +1,9 @@
 """Start the probes of this node's checks on time, within limits on their number and rate.
 
-The concurrent probes are limited by two separate pools, called *probe pools*. If a critical check's
-probe times out, the check moves to the slow pool until its target responds. Unresponsive targets
-therefore cannot delay the probes of healthy targets. Each tenant has a share of each pool.
-A probe that has a slot then waits for its turn from the pacer. ``schedule`` has the delays.
+The concurrent probes are limited by two separate pools. If a critical check's probe times out, the
+check moves to the slow pool until its target responds. Unresponsive targets therefore cannot delay
+the probes of healthy targets. Each tenant has a share of each pool. A probe that has a slot then
+waits for its turn from the pacer. ``schedule`` has the delays.
 """
 
 import asyncio

@@ -42,14 +42,14 @@ EARLIEST: Final = 0.94
 # below 1, so that a probe still starts within the interval if its timer fires slightly late.
 LATEST: Final = 0.99
 
-# How many times per interval a service's only instance is probed after it has failed. These
-# *rechecks* notice the service's recovery sooner than the regular probes would.
+# How many times per interval a service's only instance is probed after it has failed. These probes
+# notice the service's recovery sooner than the regular probes would.
 _RECOVERY_PROBES_PER_INTERVAL: Final = 5
 
-# The minimum time between rechecks, which bounds their load. It is HAProxy's default interval.
+# The minimum time between those probes, which bounds their load. It is HAProxy's default interval.
 _RECOVERY_INTERVAL_S_MIN: Final = 2.0
 
-# How long rechecks continue. After a longer outage, one more interval matters little.
+# How long they continue. After a longer outage, one more interval matters little.
 RECOVERY_PROBES_LAST_MS: Final = 300_000
 
 # The part of an output that quotes the target, and may differ in every response.

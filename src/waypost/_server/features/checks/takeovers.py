@@ -2,14 +2,15 @@
 
 A check passes for any program that listens at its target. The rule has three parts:
 
-1. An instance is *down* from its failure until ``START_MS`` after its recovery. A new one that has
-   never passed is down from ``FIRST_START_MS`` after its registration.
+1. An instance counts as down from its failure until ``START_MS`` after its recovery. A new one that
+   has never passed is down from ``FIRST_START_MS`` after its registration.
 2. If it has refused connections, and another service of its namespace registers its address while
    it is down, that service is a *taker*, unless it has also been there while the instance was up.
-3. The instance has a *takeover hold* until it registers again, or until the taker leaves.
+3. The instance is held out of use until it registers again, or until the taker leaves.
 
-A hold is a critical manual check, so it survives restarts and elections, and every API shows it.
-Everybody who may resolve a service can read its checks, so a hold names its taker only by hashes.
+Such a *hold* is a critical manual check, so it survives restarts and elections, and every API shows
+it. Everybody who may resolve a service can read its checks, so a hold names its taker only by
+hashes.
 
 Every node follows the log for refusals, and reads the first two parts from the catalog's history.
 Any node that finds a takeover adds the hold, because that can be repeated. Only the coordinator

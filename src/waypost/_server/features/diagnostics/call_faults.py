@@ -5,7 +5,7 @@ registry, and a caller may be the one that is wrong.
 
 There are two sources of evidence. Consumers and proxies report the outcomes of their calls. The
 registry also tests the address of a new instance. Each node repeats its failed tests in rounds, and
-sends the instances that it still cannot connect to, the *unreached* ones, to its peers.
+sends the instances that it still cannot reach to its peers.
 """
 
 import asyncio
@@ -177,8 +177,8 @@ def _are_errors_from_service(calls: TrafficFigures) -> bool:
 def _rejecting_status(calls: TrafficFigures) -> str | None:
     """Return the most frequent status if a service rejects all calls, and otherwise None.
 
-    An *unsuccessful* call is either an *error*, such as a 500 or a timeout, or a *rejection*, such
-    as a 403. ``calls.statuses`` counts both kinds by status.
+    ``calls.statuses`` counts both the errors, such as a 500 or a timeout, and the rejections, such
+    as a 403.
     """
     unsuccessful = sum(calls.statuses.values())
     if not unsuccessful:

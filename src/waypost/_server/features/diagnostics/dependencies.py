@@ -5,8 +5,7 @@ reported calls to it. Neither is enough alone: a gateway that reports its log ha
 idle client sends no reports. A consumer whose name the principal may not see is shown as "?".
 
 With mutual TLS, a service's inbound proxies judge the certificate of each calling identity. The
-graph turns that into the *label* of an edge (``MtlsVerdict``), which also tells what happens to the
-calls.
+graph turns that into each edge's ``MtlsVerdict``, which also tells what happens to the calls.
 """
 
 from collections import Counter

@@ -295,10 +295,11 @@ async def service_at(catalog: Catalog, service: ServiceName, time_ms: int) -> Pa
     records = {record.instance.id: record async for record in cooperatively(present)}
 
     # Walk backward through the changes. A row has only the state after its change, so an instance
-    # that changed after ``time_ms`` is *uncertain* until the walk finds its state at that time.
-    # For example, an instance registered at 10:00 and turned critical at 10:20. For 10:10, the row
-    # of 10:20 makes it uncertain, and the row of 10:00 settles it. If the history has discarded the
-    # row of 10:00, the instance stays uncertain, with the row of 10:20 as the best guess.
+    # that changed after ``time_ms`` stays in ``uncertain`` until the walk finds its state at that
+    # time. For example, an instance registered at 10:00 and turned critical at 10:20. For 10:10,
+    # the row of 10:20 makes it uncertain, and the row of 10:00 settles it. If the history has
+    # discarded the row of 10:00, the instance stays uncertain, with the row of 10:20 as the best
+    # guess.
     uncertain: set[InstanceId] = set()
     async for at_ms, kind, row in cooperatively(rows):
         record = unpack(row)

@@ -1,9 +1,9 @@
 """Find the services that have no instances, although they should have some.
 
-Such a service is *missing* for one of three causes: its last instance has crashed, the
-configuration declares it, or clients call it. The catalog has the first two. Calls are only known
-to the node whose clients watch or look up the name, so each node regularly sends these names to its
-peers. They need not be stored, because the clients call again after a node has restarted.
+A service should have instances if its last one has crashed, if the configuration declares it, or if
+clients call it. The catalog knows the first two. Calls are only known to the node whose clients
+watch or look up the name, so each node regularly sends these names to its peers. They need not be
+stored, because the clients call again after a node has restarted.
 
 A client can call any name that its grants cover, so each tenant can add only a few names.
 

@@ -11,8 +11,8 @@ Two labels say what is wrong with a service:
   it equals the reason: "crashed", "declared" or "called". For one with usable instances, it says
   how calls go wrong: "unreachable", "rejecting", "failing", "instance" or "impaired".
 
-The explanation is built from notes about single instances, and *advice* about the whole service.
-Together they are the *details*. ``ServiceHealth.why`` is a summary plus the details.
+``ServiceHealth.why`` is a summary, plus sentences about single instances and about the whole
+service.
 """
 
 from collections import Counter
@@ -87,7 +87,7 @@ class InstanceSummary(msgspec.Struct, gc=False):
     is_checked: bool = False  # True if a pickable instance has a health check of its own.
     # True if an instance is resolvable but not pickable, because it is suspect.
     has_suspects: bool = False
-    needs_suspects: bool = False  # True if the heard instances cannot replace the suspect ones.
+    needs_suspects: bool = False  # True if the other instances cannot replace the suspect ones.
     # True if an instance is suspect, or is critical without being drained or in maintenance.
     has_failures: bool = False
 
@@ -102,9 +102,9 @@ def _failure_note(record: Record) -> str:
 class _FaultyInstances:
     """The usable instances of a service on which the reported calls show a fault, if any.
 
-    An instance is *broken* if its calls fail, or if some callers cannot reach it. The other faults,
-    such as slow responses, only impair it. A fault *stands out* if the other instances are known to
-    do better. If none does, the fault is *common*: it is probably that of the whole service.
+    Failing calls, and callers that cannot reach an instance, weigh more than other faults, such as
+    slow responses. An instance is blamed only if the others are known to do better
+    (``stands_out``). If none is blamed, the fault is probably that of the whole service.
     """
 
     def __init__(self, faulty: list[tuple[Instance, InstanceFault]]) -> None:
@@ -114,7 +114,7 @@ class _FaultyInstances:
         self._outliers = [(instance, fault) for instance, fault in faulty if fault.stands_out]
 
     @property
-    def is_any_broken(self) -> bool:
+    def has_failed_calls(self) -> bool:
         return bool(self.failing or self._blocked)
 
     @property
@@ -133,7 +133,7 @@ class _FaultyInstances:
         """
         if len(self.failing) >= usable:
             return "failing"
-        if not self.is_any_broken:
+        if not self.has_failed_calls:
             return "impaired"
         return "failing" if self.is_common else "instance"
 
@@ -326,7 +326,7 @@ class ServiceStates:
         self, health: ServiceHealth, instances: InstanceSummary, faulty: _FaultyInstances
     ) -> Reason | None:
         """Return the most serious reason other than "impaired", or None if none applies."""
-        if faulty.is_any_broken or health.service in self._traffic.call_health.failing:
+        if faulty.has_failed_calls or health.service in self._traffic.call_health.failing:
             return "common errors" if faulty.is_common else "bad calls"
         if health.is_below_minimum:
             return "too few"

@@ -3,11 +3,11 @@
 The node that receives a report relays it to its peers, so that any node can show it. Reports stay
 in memory, and that of a lost instance is retained for a while.
 
-Each proxy reports the digest of the admission that it applies, and is *behind* if that is not the
-current one. A periodic review looks for four kinds of problem:
+Each proxy reports the digest of the admission that it applies. A periodic review looks for four
+kinds of problem:
 
 - The renewal of a proxy's certificate is overdue.
-- A proxy has been behind for ``GRACE_NS``.
+- A proxy has applied an outdated admission for ``GRACE_NS``.
 - A proxy's own file asks for enforcement, but the service has not been enforced for ``GRACE_NS``.
 - A machine cannot keep its other programs away from an enforced program's own port.
 """
@@ -73,7 +73,8 @@ _OPEN_TO_NEIGHBORS: Final = (
     'check that its file has mtls = "enforced", and deploy again.'
 )
 
-# The time since which an instance has been behind, by its id and the digest that it reports.
+# The time since which an instance has applied an outdated admission, by its id and the digest that
+# it reports.
 _Behind = dict[tuple[InstanceId, bytes], int]
 
 
@@ -331,7 +332,7 @@ class ProtectionProblems:
     async def _find_behind(
         self, service: ServiceName, instances: list[Reported], admission: Admission
     ) -> _Behind:
-        """Return the instances that are behind, keeping the times from the previous review."""
+        """Return the instances with an outdated admission, with the times of earlier reviews."""
         before = self._behind.get(service, {})
         behind = _Behind()
         digest = admission.digest

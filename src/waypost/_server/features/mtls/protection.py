@@ -3,8 +3,6 @@
 The inbound proxy in front of each instance polls for its admission. Each poll confirms the
 admission that the proxy applies, and reports the callers that it has seen. A service counts as
 enforced only once all of its proxies have confirmed.
-
-An instance is *unreported* if it has a proxy, but this node has no current list of its callers.
 """
 
 import asyncio

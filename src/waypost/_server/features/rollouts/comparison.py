@@ -1,25 +1,25 @@
 """Compare the new version with the old one in the reports of one identity, or of all providers.
 
-Consumers have different workloads, so each has its own ``Comparison``. It groups the calls into
-*comparison rounds*. For each signal, a test counts the bad calls of a round, and passes three
-numbers to ``Evidence.add``:
+Consumers have different workloads, so each has its own ``Comparison``. It compares the calls in
+rounds. For each signal, a test counts the bad calls of a round, and passes three numbers to
+``Evidence.add``:
 
 1. The new version's bad calls.
-2. The old version's bad calls, plus an *allowance*, which is a share of all its calls. Without it,
-   a flawless old version would make every bad call of the new one look like a fault.
-3. The *odds*, which are the tolerated ratio of the first two numbers. If the new version gets one
-   call for every ten to the old one, and may be 1.25 times worse, the odds are 0.125.
+2. The old version's bad calls, plus a tolerated share of all its calls. Without that allowance, a
+   flawless old version would make every bad call of the new one look like a fault.
+3. The tolerated ratio of the first two numbers. If the new version gets one call for every ten to
+   the old one, and may be 1.25 times worse, the odds are 0.125.
 
 Three things can make a good version look bad, and the tests allow for each of them:
 
-- Latency depends on the zones at both ends of a call, so it is compared for each *zone path*, which
-  is the pair of those zones.
+- Latency depends on the zones at both ends of a call, so it is compared for each pair of zones
+  (``Path``).
 - A cold instance may be slower than a warm one. Its calls have their own test, ``ColdCalls``.
-- A new version may *repair* calls that the old one fails, refuses or redirects, and then answer
-  them slowly or with a client error. If the old version fails 30% of its calls at once and the new
-  one fails none, then 30% of the new version's calls may well be slower.
+- A new version may serve calls that the old one fails, refuses or redirects, and answer these
+  repaired calls slowly or with a client error. If the old version fails 30% of its calls at once
+  and the new one fails none, then 30% of the new version's calls may well be slower.
 
-A call is *timed* if it is in the latency histogram, which failed calls are not.
+Failed calls are not in the latency histogram, so the tests of latency do not count them.
 """
 
 from collections.abc import Iterable, Mapping
@@ -267,13 +267,13 @@ class _LatencyComparison:
         # The latency of the calls to cold instances. It is reset by a round without such calls.
         self.cold_calls = ColdCalls()
 
-        # The new version's timed calls that were compared with old calls on the same path.
+        # The new version's latencies that were compared with old calls on the same path.
         self.same_path_count = 0
 
-        # The new version's timed calls that had to be compared with old calls on other paths.
+        # The new version's latencies that had to be compared with old calls on other paths.
         self.other_path_count = 0
 
-        # The new version's timed calls to warm instances that were compared, on any path.
+        # The new version's latencies of warm instances that were compared, on any path.
         self.warm_count = 0
 
     def add(self, sample: Sample) -> None:
@@ -375,7 +375,7 @@ class _LatencyComparison:
 def _take_baseline(calls: _PathCalls, current: _Round) -> _Baseline:
     """Consume a path's pending old calls, and return the baseline for its new calls.
 
-    If the old version has never had a timed call on the path, its calls on all paths are used.
+    If the old version has never reported a latency on the path, its calls on all paths are used.
     """
     recent = calls.pending_old
     calls.pending_old = Counts()

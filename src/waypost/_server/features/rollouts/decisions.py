@@ -1,8 +1,8 @@
 """Decide when a canary takes its next step, passes or fails. Begin at ``decide``.
 
-Time moves a rollout forward, and only a fault stops it. An *obstacle*, such as an unproven sign of
-a fault, keeps a step from ending after its hold. It is a sentence for the operator, or "" if there
-is none. If the old version fails most calls and the canary is proved better, it is accepted early.
+Time moves a rollout forward, and only a fault stops it. A step outlasts its hold only while there
+is a reason to wait, such as an unproven sign of a fault, which the operator sees in the status. If
+the old version fails most calls and the canary is proved better, it is accepted early.
 
 A canary fails for one of these reasons:
 
@@ -61,7 +61,7 @@ def hold_left_ms(progress: Progress) -> int:
 
 
 def _concern_of(progress: Progress) -> str:
-    """Return the reason that a status shows: an obstacle, or else a suspicion."""
+    """Return the reason that a status shows: why the step waits, or else a suspicion."""
     if reason := _reason_to_wait(progress):
         return reason
 

@@ -5,11 +5,11 @@ Each bad call of the new version then adds much evidence against it, and each on
 removes a little. An outage that hits both versions gives no evidence.
 
 The main test weighs the hypothesis that the new version is just as bad as is tolerated against
-three *alternatives*, in which it is 2, 8 or 32 times worse than that. For each alternative,
-``Evidence`` keeps a *log ratio*: the logarithm of how much likelier that alternative makes the bad
-calls so far. ``strength_of`` combines the log ratios into the strength, on the same scale. It may
-be read at any time without raising the rate of false alarms (Ville's inequality; see Lindon and
-Malek, Anytime-Valid Inference for Multinomial Count Data, NeurIPS 2022).
+three alternative hypotheses, in which it is 2, 8 or 32 times worse than that. For each alternative,
+``Evidence`` keeps the log-likelihood ratio of the bad calls so far. ``strength_of`` combines the
+log ratios into the strength, on the same scale. It may be read at any time without raising the rate
+of false alarms (Ville's inequality; see Lindon and Malek, Anytime-Valid Inference for Multinomial
+Count Data, NeurIPS 2022).
 
 Two cases have too few calls for that test. ``ColdCalls`` judges the latency of cold instances, and
 ``Failures`` finds a version that fails most of its calls.
@@ -179,7 +179,7 @@ def strength_of(tenants: Sequence[TenantEvidence]) -> float:
     """Return the logarithm of the mean of the joint likelihood ratios of all alternatives.
 
     The reporters' log ratios are added up, which assumes that they are independent. But a single
-    *event*, such as a pause of one instance, shows in the reports of all callers at once. An event
+    event, such as a pause of one instance, shows in the reports of all callers at once. An event
     may therefore count only as much as one report interval of one reporter can, which is
     ``gain_max``. For example, if ``gain_max`` is 4.5 and three callers each gain 3 in the same
     interval, the joint log ratio is 4.5 and not 9.
@@ -225,9 +225,9 @@ def _largest_event(tenants: Sequence[TenantEvidence], alternative: int) -> float
 def _gains_by_event(tenant: TenantEvidence, alternative: int) -> dict[int, float]:
     """Return what each possible event has added for a tenant, by the event's last interval.
 
-    Only each reporter's *peak* is known, which is the interval in which it has gained most. The
-    reports of one event arrive in two adjacent intervals, so a peak in interval 7 may belong to an
-    event that ends in interval 7 or 8.
+    Of each reporter, only the interval with the largest gain is known. The reports of one event
+    arrive in two adjacent intervals, so a peak in interval 7 may belong to an event that ends in
+    interval 7 or 8.
     """
     gains = defaultdict[int, float](float)
     for evidence in tenant:
@@ -241,9 +241,9 @@ class ColdCalls(msgspec.Struct, eq=False):
     """The slowdowns of one reporter's calls to cold instances.
 
     A slow version must be told apart from a cold one within about 50 calls. Counting the slow calls
-    would waste too much of such a small sample, so this test uses the latency of every call. A
-    call's *slowdown* is its latency divided by a reference, which is based on the old version's
-    mean latency. The test judges the geometric mean of the slowdowns, so it uses logarithms.
+    would waste too much of such a small sample, so this test uses the latency of every call. It
+    divides that latency by a reference, which is based on the old version's mean latency. The test
+    judges the geometric mean of these slowdown factors, so it uses logarithms.
     """
 
     calls: int = 0
@@ -316,8 +316,8 @@ class Failures:
     The canary has a fault if all of these hold:
 
     1. It has had at least three calls.
-    2. It has failed most of them. Errors that it shares with the old version are *excused*, and do
-       not count here, because they probably have a common cause, such as a database that is down.
+    2. It has failed most of them. Errors that it shares with the old version do not count here,
+       because they probably have a common cause, such as a database that is down.
     3. If the old version has errors too, the canary's error rate is higher by more than chance.
 
     For example, a canary that fails 4 of 6 calls has a fault if the old version fails 1 of 100. It
@@ -326,7 +326,7 @@ class Failures:
 
     new: FailureCount = field(default_factory=FailureCount)
     old: FailureCount = field(default_factory=FailureCount)
-    # The canary's errors during *outages*, in which the old version failed most of its calls.
+    # The canary's errors in the periods in which the old version failed most of its calls.
     outage_errors: int = 0
 
     def __add__(self, other: Failures) -> Failures:

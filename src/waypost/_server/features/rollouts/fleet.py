@@ -48,9 +48,9 @@ class _Member(NamedTuple):
 class Fleet:
     """The instances of a service at one time.
 
-    A *running version* is one that has an instance that is not draining, even an unusable one. The
-    keys of ``running`` and ``healthy`` are exactly these versions. ``version in running`` therefore
-    tests whether a version runs, and ``running[version]`` may still be 0.
+    The keys of ``running`` and ``healthy`` are exactly the versions with an instance that is not
+    draining, even an unusable one. ``version in running`` therefore tests whether a version runs,
+    and ``running[version]`` may still be 0.
     """
 
     def __init__(self, records: Iterable[Record] = ()) -> None:
@@ -211,8 +211,8 @@ class Restarts:
 class RestartComparison:
     """The restarts of both versions during one rollout.
 
-    The canary's *restart excess* is the number of its restarts that the old version's rate does not
-    explain. The limit on the excess is ``RESTARTS_MAX``, or more if the canary has many instances.
+    Only the canary's restarts in excess of the old version's rate count. Their limit is
+    ``RESTARTS_MAX``, or more if the canary has many instances.
     """
 
     def __init__(self, rule: RoutingRule, new_version: str) -> None:

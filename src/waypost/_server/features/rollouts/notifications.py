@@ -2,8 +2,8 @@
 
 Every node derives the notifications from the log, so the author of a change does not matter, and a
 delivery never delays a rollout. Only the coordinator sends them, one at a time for each service. It
-reports each finished notification to the other nodes, which then drop their copies. A new
-coordinator sends the remaining ones, so it may repeat a notification that was in flight.
+reports each delivered or abandoned notification to the other nodes, which then drop their copies. A
+new coordinator sends the remaining ones, so it may repeat a notification that was in flight.
 
 The queues are not stored. A node that starts queues each rollout's latest change if it is recent.
 """
@@ -88,7 +88,7 @@ class Notifications:
     """The notifications of one node.
 
     A change of a rollout is queued in its service's ``_Outbox`` on every node, and a task on the
-    coordinator sends the queue. A notification is *finished* once it was delivered or abandoned.
+    coordinator sends the queue.
     """
 
     def __init__(self, node: Node, controller: RolloutController, webhooks: Webhooks) -> None:

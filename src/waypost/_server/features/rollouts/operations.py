@@ -2,8 +2,8 @@
 
 A client may retry any action. Starting a rollout again has no effect while it is active.
 
-Starting a newer version *overtakes* the active rollout, which ends it. Each function in
-``transitions`` takes a routing rule, and returns the rule after one such change.
+Starting a newer version ends the active rollout. Each function in ``transitions`` takes a routing
+rule, and returns the rule after one such change.
 """
 
 import re
