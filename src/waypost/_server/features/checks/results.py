@@ -110,9 +110,8 @@ class Results:
 
         is_decided = self._count(entry, state, result)
         if result.status == "critical" and not result.is_slow and self._keeps_service_down(entry):
-            self._probe_in(
-                entry, recovery_interval_s(state.check)
-            )  # Notice the service's recovery sooner.
+            # Notice the service's recovery sooner.
+            self._probe_in(entry, recovery_interval_s(state.check))
 
         is_catalog_change = is_from_catalog and result.status != state.status
         if is_decided or is_catalog_change or _has_new_cause(state, result):
