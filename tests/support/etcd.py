@@ -203,7 +203,7 @@ def abandon_lease(node: Node) -> None:
 async def renews_lease(node: Node) -> bool:
     """Return True if a node's etcd lease is valid. etcd reports an expiry only after a delay."""
     leases = etcd_epoch(node).node_leases
-    return bool(await leases._client.keep_alive(leases._lease))
+    return leases._is_announced and await leases._client.keep_alive(leases._lease)
 
 
 @functools.cache
