@@ -2,6 +2,7 @@
 
 import asyncio
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -9,9 +10,10 @@ from msgspec.structs import replace
 
 from tests.support.etcd import USER, EtcdServer, enable_auth
 from tests.support.waiting import wait_until
-from tests.system.etcd.logs import Writer, writer
+from tests.system.etcd.logs import LossyClient, Writer, writer
 from tests.system.etcd.nodes import diskless
 from waypost._server.engine.etcd import log
+from waypost._server.engine.etcd.preflight import preflight
 from waypost._server.etcd_client import client as etcd_client
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.registry.freshness import CUT_OFF_MS
@@ -120,6 +122,13 @@ async def test_client_fails_over_from_a_paused_etcd_member(
             assert a.recorder.payloads == [b"%d" % n for n in range(1, 10)]
         finally:
             members[0].resume()
+
+
+async def test_single_timeout_does_not_fail_the_preflight(settings: EtcdSettings) -> None:
+    with closing(LossyClient(settings)) as client:
+        client.losses = 1
+
+        assert await preflight(client, settings.prefix) == []
 
 
 async def test_replaced_etcd_is_refused(server: EtcdServer, tmp_path: Path) -> None:

@@ -24,10 +24,10 @@ from waypost._server.engine.etcd.layout import (
     new_ulid,
 )
 from waypost._server.etcd_client import rpc
-from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.client import EtcdClient, pause_after
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.registry.node import Node
-from waypost.errors import Invalid, WaypostError
+from waypost.errors import Invalid, TimedOut, WaypostError
 
 # The default size limit of etcd's database. The check assumes it, because the etcd API does not
 # report the configured limit.
@@ -37,7 +37,7 @@ QUOTA_DEFAULT: Final = 2 << 30
 # Waypost sends, which deletes old log entries after a snapshot.
 _OPERATIONS: Final = 100
 
-# The timeout for each check. The value matches the timeout for real writes (`WRITE_S`).
+# How long a check may take, and how long it is retried. The value is that of a write (`WRITE_S`).
 _TIMEOUT_S: Final = 5.0
 
 # The types of an alarm in etcd's API.
@@ -139,8 +139,7 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
 
     for name, trial in trials:
         try:
-            async with asyncio.timeout(_TIMEOUT_S):
-                await trial()
+            await _run_with_retries(trial)
         except TimeoutError:
             findings.append(
                 f"The {name} check timed out after {_TIMEOUT_S:g} s. Check whether etcd is "
@@ -149,6 +148,24 @@ async def preflight(client: EtcdClient, root: str, *, state_bytes: int = 0) -> l
         except WaypostError as error:
             findings.append(f"The {name} check failed: {error.message.rstrip('.')}.")
     return findings
+
+
+async def _run_with_retries(trial: Callable[[], Awaitable[object]]) -> None:
+    """Repeat a check like a write, so that an election or a slow response does not fail it."""
+    loop = asyncio.get_running_loop()
+    deadline_s = loop.time() + _TIMEOUT_S
+    failures = 0
+    while True:
+        try:
+            async with asyncio.timeout(_TIMEOUT_S):
+                await trial()
+        except TimedOut:
+            if loop.time() >= deadline_s:
+                raise
+        else:
+            return
+        failures += 1
+        await pause_after(failures)
 
 
 async def require_suitable_etcd(client: EtcdClient, root: str) -> None:
