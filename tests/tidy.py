@@ -23,7 +23,10 @@ RUNS_IN_RELEASES = "tests.system.upgrades.catalog_logs"
 POSSESSIVE_GROUP = re.compile(r"(?<![\\(])\)[*+?]\+")
 CLIENT_CALLS = {
     "getLogger": (
-        r"_base/os/(?!safe_logging)|_base/net/|_client/(?!balance|probes)|integrations/|simple",
+        (
+            r"_base/os/(?!safe_logging|stderr_log)|_base/net/|_client/(?!balance|probes)"
+            r"|integrations/|simple"
+        ),
         "SafeLogger",
     ),
     "create_task|ensure_future": (
