@@ -5,8 +5,12 @@ import sys
 import zipfile
 from pathlib import Path
 
+import pytest
+
 from tests.support.network_guard.plugin import allow_downloads
 from tests.support.paths import copy_of_project
+
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 
 
 def files_of_wheel(source: Path, output: Path) -> list[str]:

@@ -4,10 +4,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.interop.older_python import PYTHON, environment_with
 from tests.support.network_guard.plugin import allow_downloads
 from tests.support.paths import ROOT
 from tests.support.processes import Cli
+
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 
 RELEASE = "910f99e7261ee90ee41de5aa44acb08f3baf35ed"  # 1.1.0, the last one for older Pythons
 SERVER = """

@@ -16,6 +16,8 @@ from waypost._server.api.rest.routes import OPERATIONS
 from waypost._server.transport.dialer import Dialer
 from waypost.model._limits import RULE_ITEMS_MAX
 
+pytestmark = pytest.mark.outside_gate("It needs Schemathesis's plugin, which slows every test run.")
+
 CHECK = "/api/v1/services/{service}/instances/{id}/checks/{check}"
 
 

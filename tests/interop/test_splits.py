@@ -16,6 +16,8 @@ from waypost._base.net.event_loop import new_event_loop
 from waypost._server.app import ServerThread
 from waypost.model import Instance
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 HOSTS = {"127.0.0.2": "1", "127.0.0.3": "2", "127.0.0.4": "2", "127.0.0.5": "3"}
 """The version at each address."""
 

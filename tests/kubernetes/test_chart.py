@@ -14,7 +14,10 @@ import pytest
 from tests.kubernetes.cluster import SECRET, Namespace, Release, is_ready, wait
 from tests.support.downloads import from_conda
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [
+    pytest.mark.outside_gate("It needs a Kubernetes cluster. See 'make test-kubernetes'."),
+    pytest.mark.timeout(1800),
+]
 ACCOUNT = "/var/run/secrets/kubernetes.io/serviceaccount"
 DATA = "/var/lib/waypost/data"
 LOGIN = "/var/run/secrets/waypost"

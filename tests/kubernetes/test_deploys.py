@@ -17,7 +17,10 @@ import yaml
 from tests.kubernetes.cluster import Namespace, Release, is_ready, wait
 from tests.support.deploys import GUIDE, PROGRAMS, Call, failures, parse_calls, scripts
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [
+    pytest.mark.outside_gate("It needs a Kubernetes cluster. See 'make test-kubernetes'."),
+    pytest.mark.timeout(1800),
+]
 STALLED = {1: (1, 1), 4: (3, 2)}
 """The old and new pods at the start of an update, by replicas. A quarter may be unavailable."""
 TWO_PROBES = 400

@@ -15,7 +15,10 @@ from tests.kubernetes.cluster import Namespace, Release, is_ready, wait
 from tests.support.deploys import GUIDE, Call, failures, parse_calls
 from tests.support.go_image import COMMAND
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [
+    pytest.mark.outside_gate("It needs a Kubernetes cluster. See 'make test-kubernetes'."),
+    pytest.mark.timeout(1800),
+]
 IMAGE = os.environ.get("TEST_GO_IMAGE", "")
 REPLICAS = 2
 TWO_PROBES = 400

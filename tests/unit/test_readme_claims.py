@@ -34,39 +34,22 @@ def stages() -> list[str]:
 
 def runner_of(file: str, name: str) -> str:
     """Return the first command that runs a test, or some tests of a file if ``name`` is empty."""
-    source = (ROOT / "tests" / file).read_text("utf-8")
-    markers = "".join(re.findall(r"^pytestmark = (?:\[\n[\s\S]*?^\]|.*)", source, re.MULTILINE))
-    definition = ""
-    if name:
-        before, found, _ = source.partition(f"def {name}(")
-        assert found, f"tests/{file} has no {name}."
-        definition = before.rpartition("\n\n\n")[2]  # The decorators, and the word "async".
-        markers += "".join(re.findall(r"^@pytest\.mark\.\w+", definition, re.MULTILINE))
-
-    if file.startswith(gate.UPGRADES):
+    path = ROOT / "tests" / file
+    if path.suffix == ".txt":  # A unit test runs every script of a consensus scenario.
+        assert path.exists()
         return ".ci/run"
-    if "mark.prove" in markers:
+
+    names = re.findall(r"^(?:async )?def (test_\w+)", path.read_text("utf-8"), re.MULTILINE)
+    assert not name or name in names, f"tests/{file} has no {name}."
+    markers = [gate.written_markers(path, test) for test in ([name] if name else names)]
+
+    if any(not {"outside_gate", "prove"} & of_test for of_test in markers):
+        return ".ci/run"
+    if all("prove" in of_test for of_test in markers):
         return "make prove"
-
-    kind = gate.kind_of(file)
-    # The conftest.py of the contract tests marks the async ones.
-    is_contract = file.startswith("system/contract/") and "async " in (definition or source)
-    is_virtual = kind == "system" and (is_contract or "mark.virtual_time" in markers)
-    if kind == "unit" or is_virtual or is_listed(file, name):
-        return ".ci/run"
-
-    return ".ci/full deployment" if file.startswith("system/deployment/") else f".ci/full {kind}"
-
-
-def is_listed(file: str, name: str) -> bool:
-    """Return whether tests/gate.py lists a test. ``--check-gate`` ensures that it then runs."""
-    for tests in gate.QUICK_TESTS, gate.TESTS:
-        if file not in tests:
-            continue
-        names = {case.partition("[")[0] for case in tests[file]}
-        if not names or not name or name in names:
-            return True
-    return False
+    if file.startswith("system/deployment/"):
+        return ".ci/full deployment"
+    return f".ci/full {gate.kind_of(file)}"
 
 
 def test_every_claim_is_in_the_readme() -> None:
@@ -88,7 +71,7 @@ def test_every_claim_names_what_runs_its_evidence() -> None:
         assert gate_tests or runners, f"Cite a test, a stage or a target for {claim.phrase!r}."
         assert runners <= known
         for file, name in gate_tests:
-            assert runner_of(file, name) == ".ci/run", f"Add {file} {name} to tests/gate.py."
+            assert runner_of(file, name) == ".ci/run", f"The gate lacks {file} {name}."
         for file, name in TEST.findall(claim.elsewhere):
             runner = runner_of(file, name)
             assert runner in runners, f"{runner} runs {file} {name}. Correct its row."

@@ -10,7 +10,10 @@ from tests.interop.applications.servers import FASTMCP, GRADIO, install, restart
 from tests.interop.deploy.llama import server_command, write_model
 from tests.support.downloads import from_conda
 
-pytestmark = pytest.mark.timeout(1500)  # A test may have to install its packages.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(1500),  # A test may have to install its packages.
+]
 
 
 def test_datasette(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

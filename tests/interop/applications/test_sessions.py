@@ -7,7 +7,10 @@ import pytest
 
 from tests.interop.applications.servers import FASTMCP, GRADIO, install, restart
 
-pytestmark = pytest.mark.timeout(1500)  # A test may have to install its packages.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(1500),  # A test may have to install its packages.
+]
 
 SOCKETIO = """
 import socketio, uvicorn

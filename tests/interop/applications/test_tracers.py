@@ -12,7 +12,10 @@ from tests.support.downloads import from_pypi
 from tests.support.processes import run_process
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(900)  # The first test installs the packages.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),  # The first test installs the packages.
+]
 PINS = (
     "ddtrace==4.18.1",
     "fastapi==0.115.12",  # The newest versions need a newer OpenTelemetry.

@@ -11,6 +11,8 @@ import yaml
 from tests.support.downloads import from_conda
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 CHART = ROOT / "deploy/helm"
 ADD_ONS = {"agents": {"enabled": True}, "sync": {"namespaces": ["shop"]}}
 SECTIONS = {

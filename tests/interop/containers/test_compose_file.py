@@ -16,7 +16,10 @@ from tests.support.pages import Page
 from tests.support.processes import Process
 from tests.support.secured_machine import HOST, secured_machine
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(400),
+]
 PAGE = Page("containers.md")
 FILES = {
     "docker": '#!/bin/sh\n[ "$1" = compose ] || { shift 3; exec "$@"; }\n',

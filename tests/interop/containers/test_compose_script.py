@@ -17,6 +17,7 @@ from tests.support.processes import Process
 
 HOST, IMAGE = os.environ.get("TEST_DOCKER_HOST", ""), os.environ.get("TEST_IMAGE", "")
 pytestmark = [
+    pytest.mark.outside_gate("It needs a container engine."),
     pytest.mark.skipif(not (HOST and IMAGE), reason="needs $TEST_DOCKER_HOST and $TEST_IMAGE"),
     pytest.mark.timeout(900),
 ]

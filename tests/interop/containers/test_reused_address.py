@@ -16,7 +16,10 @@ import waypost
 from tests.support.waiting import poll_until
 
 HOST = os.environ.get("TEST_DOCKER_HOST", "")
-pytestmark = pytest.mark.skipif(not HOST, reason="$TEST_DOCKER_HOST is not set")
+pytestmark = [
+    pytest.mark.outside_gate("It needs a container engine."),
+    pytest.mark.skipif(not HOST, reason="$TEST_DOCKER_HOST is not set"),
+]
 
 SERVER = """
 import http.server, socket, socketserver, sys, waypost

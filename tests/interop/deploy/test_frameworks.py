@@ -9,6 +9,10 @@ from tests.interop.deploy.fleet import COMMANDS, empty_fleet, fleet
 from tests.support.callers import caller
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.outside_gate(
+    "It starts a real server for each case. The gate has a sample."
+)
+
 AIOHTTP_WORKER = "gunicorn shop.web:app --bind 127.0.0.1:8000 -k aiohttp.GunicornWebWorker"
 SERVERS = {
     "fastapi": COMMANDS["fastapi run"],

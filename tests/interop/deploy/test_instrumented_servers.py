@@ -9,6 +9,7 @@ import grpc
 import pytest
 
 import waypost
+from tests.gate import sample
 from tests.interop.deploy.plain_servers import GUNICORN, INSTRUMENT, RUN, served
 from tests.support.downloads import python_with
 from tests.support.ports import free_port
@@ -47,7 +48,7 @@ SERVERS = {
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("way", sample(WAYS, {"command"}, "Each way installs the same hooks."))
 @pytest.mark.parametrize("name", SERVERS)
 async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path: Path) -> None:
     prefix, setup = WAYS[way]
@@ -73,6 +74,7 @@ async def test_server_registers_reports_and_drains(name: str, way: str, tmp_path
         assert "cannot instrument" not in server.process.err
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("way", ["command", "function"])
 @pytest.mark.parametrize("name", ["granian", "granian-wsgi"])
 async def test_granian_3_gets_its_hook(
@@ -86,6 +88,7 @@ async def test_granian_3_gets_its_hook(
     await test_server_registers_reports_and_drains(name, way, tmp_path)
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("name", ["gunicorn-uvicorn", "gunicorn-no-lifespan"])
 async def test_worker_sends_its_last_report(name: str, tmp_path: Path) -> None:
     async with served(f"{RUN} {SERVERS[name]}", tmp_path) as server:
@@ -95,6 +98,7 @@ async def test_worker_sends_its_last_report(name: str, tmp_path: Path) -> None:
         assert (await server.reports.take()).requests == 1
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_reloader_keeps_the_instance(tmp_path: Path) -> None:
     def is_reloaded() -> bool:
         if "reloading" not in server.process.err:  # The reloader may not be watching yet.
@@ -116,6 +120,7 @@ async def test_celery_worker_is_registered(tmp_path: Path) -> None:
         await server.stop()
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_celery_worker_is_registered_with_lazy_imports(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -128,6 +133,7 @@ async def test_spawned_workers_inherit_the_call(tmp_path: Path) -> None:
         assert [each.version for each in server.instances] == ["1"]
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("name", ["uvicorn", "gunicorn", "gunicorn-preload", "gunicorn-uvicorn"])
 async def test_own_hook_takes_precedence(name: str, tmp_path: Path) -> None:
     kind = "asgi" if "uvicorn" in name else "wsgi"
@@ -142,6 +148,7 @@ async def test_own_hook_takes_precedence(name: str, tmp_path: Path) -> None:
         assert server.process.err.count("Waypost registered") == 1
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_first_of_several_servers_is_registered(tmp_path: Path) -> None:
     first = free_port()
     line = f"{RUN} python -m plain_apps several {first} {free_port()} {free_port()}"
@@ -153,6 +160,7 @@ async def test_first_of_several_servers_is_registered(tmp_path: Path) -> None:
         ]
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_port_selects_a_server(tmp_path: Path) -> None:
     line = f"{RUN}port PORT -- python -m plain_apps several {free_port()} {free_port()} PORT"
     async with served(line, tmp_path) as server:
@@ -162,6 +170,7 @@ async def test_port_selects_a_server(tmp_path: Path) -> None:
         assert "It found uvicorn" in server.process.err
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize(
     ("config", "setup"),
     [

@@ -21,7 +21,10 @@ from tests.interop.deploy.llama import server_command, write_model
 from tests.support.waiting import wait_until
 
 PROGRAM = shutil.which("llama-server")
-pytestmark = pytest.mark.skipif(not PROGRAM, reason="needs llama-server (see design/testing.md)")
+pytestmark = [
+    pytest.mark.outside_gate("It needs llama-server."),
+    pytest.mark.skipif(not PROGRAM, reason="needs llama-server (see design/testing.md)"),
+]
 KEY = "secret"
 Stream = openai.AsyncStream[ChatCompletionChunk]
 

@@ -5,6 +5,8 @@ import pytest
 from tests.interop.deploy.matrix import ROW_TIMEOUT_S, passes
 from tests.interop.deploy.rows import ROWS
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 BY_NAME = {row.name: row for row in ROWS}
 SAMPLE = [
     "starlette-uvicorn-2-workers",

@@ -15,6 +15,8 @@ from tests.support.processes import Cli
 from tests.support.waiting import TIMEOUT_S
 from waypost._client.lifecycle.sockets import count_waiting
 
+pytestmark = pytest.mark.outside_gate("It needs a large runtime that the gate does not install.")
+
 SLOW_APP = """
 import os, time
 

@@ -11,6 +11,7 @@ import httpx
 import pytest
 from websockets.asyncio.client import connect
 
+from tests.gate import sample
 from tests.support.paths import ROOT
 from tests.support.ports import free_port
 from tests.support.processes import Process
@@ -55,7 +56,9 @@ async def served(
             yield reports, process, client
 
 
-@pytest.mark.parametrize("server", SERVERS)
+@pytest.mark.parametrize(
+    "server", sample(SERVERS, {"uwsgi"}, "The gate has their reports under 'waypost run'.")
+)
 async def test_server_reports_every_outcome(server: str, tmp_path: Path) -> None:
     async def give_up_on(path: str) -> None:
         before = process.err.count("waiting")
@@ -86,6 +89,7 @@ async def test_server_reports_every_outcome(server: str, tmp_path: Path) -> None
         assert (await reports.take()).statuses == {"canceled": 1}
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("server", ["uvicorn", "gunicorn", "uwsgi", "aiohttp", "sanic"])
 async def test_hook_works_with_lazy_imports(
     server: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -97,6 +101,7 @@ async def test_hook_works_with_lazy_imports(
         assert "cannot instrument" not in process.err
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("server", ["uvicorn", "hypercorn", "sanic"])
 async def test_server_reports_how_a_websocket_ends(server: str, tmp_path: Path) -> None:
     async with served(server, tmp_path) as (reports, _, client):
@@ -110,6 +115,7 @@ async def test_server_reports_how_a_websocket_ends(server: str, tmp_path: Path) 
             assert (counts.requests, counts.errors) == (1, errors), ending
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("server", ["uvicorn", "gunicorn"])
 async def test_hanging_request_is_overdue(server: str, tmp_path: Path) -> None:
     async with served(server, tmp_path) as (reports, _, client):
@@ -120,6 +126,7 @@ async def test_hanging_request_is_overdue(server: str, tmp_path: Path) -> None:
         assert (reports.total().overdue, reports.total().requests) == (1, 0)
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_server_serves_and_reports_again_after_an_outage(tmp_path: Path) -> None:
     async with served("uvicorn", tmp_path) as (reports, process, client):
         await reports.server.stop()

@@ -21,6 +21,8 @@ from tests.support.ports import free_ports
 from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It waits for whole rollouts in real time.")
+
 SHARE = 10
 """The new version's percentage in the first step."""
 CALLERS, CALLS_PER_CURL = 4, 25

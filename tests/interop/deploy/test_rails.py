@@ -11,10 +11,13 @@ from tests.support.mutual_tls import Mesh
 from tests.support.ports import free_port
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("puma") and shutil.which("rails")),
-    reason="needs Rails (apt-get install puma ruby-railties)",
-)
+pytestmark = [
+    pytest.mark.outside_gate("It needs a large runtime that the gate does not install."),
+    pytest.mark.skipif(
+        not (shutil.which("puma") and shutil.which("rails")),
+        reason="needs Rails (apt-get install puma ruby-railties)",
+    ),
+]
 
 APPLICATION = """
 require "logger"

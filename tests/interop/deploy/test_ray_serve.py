@@ -18,6 +18,8 @@ from tests.support.namespaces import run_in_namespace
 from tests.support.pages import Page
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 RAY_TIMEOUT_S = 240  # Ray starts about ten processes, which can take minutes on a busy machine.
 
 

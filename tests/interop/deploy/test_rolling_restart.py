@@ -16,6 +16,8 @@ from tests.support.network_guard.plugin import guard_environment
 from tests.support.ports import free_port
 from tests.support.processes import Cli, Process
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 PINS = ("uvicorn==0.38.0", "granian==3.0.0", "gunicorn==23.0.0")
 REQUESTS = 2_000
 CONCURRENCY = 8

@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
+import pytest
 import redis
 import rq
 
@@ -18,6 +19,10 @@ from tests.support.paths import ROOT
 from tests.support.ports import free_ports
 from tests.support.replicas import replicas
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.outside_gate(
+    "It starts a real server for each case. The gate has a sample."
+)
 
 PAGE = (ROOT / "docs/integrations/jobs-and-functions.md").read_text()
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import waypost
+from tests.gate import sample
 from tests.interop.deploy.fleet import (
     COMMANDS,
     FILES,
@@ -37,13 +38,16 @@ STARTS = {
 }
 
 
-@pytest.mark.parametrize("server", ["gunicorn", "grpc.aio"])
+@pytest.mark.parametrize(
+    "server", sample(["gunicorn", "grpc.aio"], {"gunicorn"}, "Each case runs under load for long.")
+)
 async def test_faults_fail_no_idempotent_call(server: str) -> None:
     # The trials' default rate needs a whole core. On a shared core, calls would queue until they
     # time out, regardless of the faults.
     await restarts_and_faults(server, 0, fault_s=1.3, away_s=0.3, per_s=50)
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("where", STARTS)
 async def test_server_responds_while_it_drains(where: str) -> None:
     async with fleet(STARTS[where], 1) as replicas, caller("aiohttp") as call:
@@ -59,6 +63,7 @@ async def test_server_responds_while_it_drains(where: str) -> None:
         await wait_until(lambda: process.poll() is not None and not replicas.records)
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize(
     ("server", "options"),
     [
@@ -100,6 +105,7 @@ def _workers_of(pid: int) -> set[int]:
     return {int(line.split()[0]) for line in lines if "resource_tracker" not in line}
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_instance_outlives_killed_workers() -> None:
     async with fleet(COMMANDS["uvicorn"], 1) as replicas:
         (first,) = replicas.records
@@ -110,6 +116,7 @@ async def test_instance_outlives_killed_workers() -> None:
         assert [each.instance for each in replicas.records] == [first.instance]
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_django_registers_its_tls_port_among_several(tmp_path: Path) -> None:
     ca, own = certified("orders", tmp_path)
     async with (
@@ -122,6 +129,7 @@ async def test_django_registers_its_tls_port_among_several(tmp_path: Path) -> No
         assert replicas.records[0].instance.meta == {"scheme": "https"}
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize("server", ["granian", "gunicorn"])
 async def test_load_report_warns_of_a_failing_instance(server: str) -> None:
     async with fleet(COMMANDS[server], 2) as replicas, caller("aiohttp") as call:
@@ -136,6 +144,7 @@ async def test_load_report_warns_of_a_failing_instance(server: str) -> None:
         await wait_until(has_low_weight)
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_model_server_with_a_queue_gets_less_weight() -> None:
     command = "waypost run orders --port 8000 --load-from /8000 -- python -m http.server 8000"
     async with fleet(command, 2) as replicas:
@@ -152,6 +161,7 @@ async def test_model_server_with_a_queue_gets_less_weight() -> None:
         assert by_port[replicas.ports[0]].load_weight == 1
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_celery_worker_registers_its_queues_as_tags() -> None:
     async with fleet(COMMANDS["Celery"], 1) as replicas:
         assert [each.instance.tags for each in replicas.records] == [("celery",)]
@@ -159,6 +169,7 @@ async def test_celery_worker_registers_its_queues_as_tags() -> None:
         assert not replicas.records
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd-analyze")
 def test_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
     (unit := tmp_path / "orders.service").write_text(UNIT)
@@ -166,12 +177,14 @@ def test_documented_systemd_unit_is_valid(tmp_path: Path) -> None:
     assert subprocess.getstatusoutput(f"systemd-analyze verify {unit}") == (0, "")
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 def test_documented_kubernetes_manifest_is_valid(tmp_path: Path) -> None:
     (manifest := tmp_path / "orders.yaml").write_text(GUIDE.files["orders.yaml"])
 
     subprocess.run([PROGRAMS / "kubernetes-validate", "--strict", manifest], check=True)
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 @pytest.mark.parametrize(
     "command",
     ["gunicorn shop.green:app --bind 127.0.0.1:8000 -k gevent", "flask -A shop.green run -p 8000"],
@@ -187,6 +200,7 @@ async def test_flask_calls_by_name_without_a_running_loop(command: str) -> None:
         await replicas.stop(replicas.ports[0])
 
 
+@pytest.mark.outside_gate("It starts a real server for each case. The gate has a sample.")
 async def test_queued_requests_finish_before_the_worker_stops() -> None:
     async with (
         fleet(f"{COMMANDS['gunicorn']} --workers 1", 1) as replicas,

@@ -17,6 +17,10 @@ from tests.support.callers import caller
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.outside_gate(
+    "It starts a real server for each case. The gate has a sample."
+)
+
 UWSGI = "uwsgi --module shop.caller:app --http-socket 127.0.0.1:8000"
 BUSY_CLIENT_THREAD = """
 import waypost

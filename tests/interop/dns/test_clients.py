@@ -12,6 +12,8 @@ from tests.interop.dns.programs import Registry, dig, kdig
 from tests.interop.lifecycle import SERVICE
 from tests.support.downloads import installed
 
+pytestmark = pytest.mark.outside_gate("It needs DNS clients that the gate does not install.")
+
 NAME = f"{SERVICE}.service.waypost"
 
 

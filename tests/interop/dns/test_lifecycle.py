@@ -17,6 +17,8 @@ from tests.support.downloads import installed
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It needs DNS clients that the gate does not install.")
+
 NAME = f"{SERVICE}.service.waypost"
 
 

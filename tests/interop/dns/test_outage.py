@@ -15,6 +15,8 @@ from tests.support.paths import ROOT
 from tests.support.ports import free_port, free_ports
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It waits for minutes, until DNS records expire.")
+
 PAGE = ROOT / "docs/reference/apis/dns.md"
 SERVICE = "orders"
 WEIGHTS = (1, 2, 5)

@@ -20,7 +20,11 @@ from tests.support.processes import run_process
 from tests.support.waiting import TIMEOUT_S, poll_until
 
 # The first run downloads and compiles the programs.
-pytestmark = [pytest.mark.timeout(900), pytest.mark.needs("consul")]
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),
+    pytest.mark.needs("consul"),
+]
 HERE = Path(__file__).parent
 GO_KIT = "github.com/go-kit/kit@v0.13.0", "github.com/hashicorp/consul/api@v1.35.0"
 STORE_PASSWORD = "changeit"

@@ -14,6 +14,8 @@ from tests.support.downloads import cached, conda_environment
 from tests.support.network_guard.plugin import allow_downloads
 from waypost.testing._registry import TemporaryRegistry
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 PACKAGE = "python-freethreading=3.15"
 
 

@@ -13,7 +13,10 @@ from tests.support.clients.xds.secured_cluster import HOSTS, SecuredCluster
 from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(400),
+]
 FIGURES_S = 60
 """Figures appear when their slot is closed, up to 17 seconds after the report."""
 JOB = """

@@ -9,7 +9,10 @@ from tests.interop.gateways.setups import Setup
 from tests.support.waiting import poll_until
 from waypost._apps.gateway_log.access_log import LogParser
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(400),
+]
 ENVOY = pytest.param("envoy", marks=pytest.mark.needs("xds"))
 TRAEFIK_AGENT = pytest.param("traefik-agent", marks=pytest.mark.needs("agent"))
 

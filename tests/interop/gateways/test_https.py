@@ -16,7 +16,10 @@ from tests.support.processes import Process
 from tests.support.secured_machine import HOST, SecuredMachine, secured_machine
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [
+    pytest.mark.outside_gate("It runs Django behind each gateway, and the gate has its recipe."),
+    pytest.mark.timeout(400),
+]
 NAME, USER = "shop.example.com", "127.0.0.9"
 UVICORN, GUNICORN = "uvicorn app:app --port $PORT", "gunicorn app:wsgi --bind 127.0.0.1:$PORT"
 TRUST = 'env = { FORWARDED_ALLOW_IPS = "*" }'

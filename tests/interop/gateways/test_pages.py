@@ -28,7 +28,10 @@ from tests.support.processes import Process, run_process
 from tests.support.secured_machine import HOST, SecuredMachine, secured_machine
 from tests.support.waiting import TIMEOUT_S, poll_until
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),
+]
 
 VITE = "vite@8.4.6"
 NAME = "shop.example.com"

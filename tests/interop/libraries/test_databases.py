@@ -16,6 +16,8 @@ from tests.support.network_guard.plugin import guard_environment
 from tests.support.pages import Page
 from tests.support.waiting import wait_until
 
+pytestmark = pytest.mark.outside_gate("It needs database servers that the gate does not install.")
+
 PAGE = Page("databases.md")
 _CONSOLE = """
 import json, sys

@@ -22,7 +22,10 @@ from tests.support.pages import Page
 from tests.support.ports import free_ports
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.timeout(900)  # The first test installs the programs.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),  # The first test installs the programs.
+]
 PAGE = Page("litellm.md")
 VERSION = "1.117.1"
 TEXT = "a" * 5

@@ -16,6 +16,7 @@ from tests.support.paths import copy_of_project
 
 _LIBPYTHON = Path(*sysconfig.get_config_vars("LIBDIR", "INSTSONAME"))
 pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
     pytest.mark.timeout(900),
     pytest.mark.skipif(
         not _LIBPYTHON.exists(),

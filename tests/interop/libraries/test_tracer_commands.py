@@ -9,6 +9,8 @@ from tests.support.downloads import from_pypi
 from tests.support.network_guard.plugin import guard_environment
 from tests.support.processes import WAYPOST, Cli
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 PINS = (
     "ddtrace==4.18.1",
     "opentelemetry-instrumentation==0.66b2",

@@ -12,7 +12,10 @@ import pytest
 
 from tests.support.downloads import cached, from_pypi
 
-pytestmark = pytest.mark.timeout(1_800)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(1_800),
+]
 SUITES = {
     "requests": ("pytest_httpbin.plugin", "requests.adapters.HTTPAdapter.send"),
     "httpx": ("anyio.pytest_plugin", "httpx.HTTPTransport.handle_request"),

@@ -18,7 +18,10 @@ from tests.support.ports import free_port, free_ports
 from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(600)  # A test may have to install its programs.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),  # A test may have to install its programs.
+]
 
 ECHO = """
 import sys, uvicorn

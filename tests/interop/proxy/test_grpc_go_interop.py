@@ -14,7 +14,10 @@ from tests.support.downloads import from_go
 from tests.support.ports import free_port
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(900)  # The first run compiles the programs.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),  # The first run compiles the programs.
+]
 
 CASES = (
     "empty_unary",

@@ -24,7 +24,10 @@ from tests.support.ports import free_port
 from tests.support.processes import Process
 from tests.support.waiting import TIMEOUT_S, poll_until
 
-pytestmark = pytest.mark.timeout(900)  # The first run downloads and compiles the programs.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),  # The first run downloads and compiles the programs.
+]
 
 LANGUAGES = ("go", "java", "node")
 WAIT_S = 3 * TIMEOUT_S

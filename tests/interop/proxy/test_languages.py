@@ -8,7 +8,10 @@ import pytest
 from tests.interop.proxy import mutual_tls, scenarios
 from tests.support.namespaces import run_in_namespace
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),
+]
 
 
 def run(scenario: str, directory: Path, module: ModuleType = scenarios) -> None:

@@ -8,6 +8,7 @@ import pytest
 from tests.system.deployment.command import main
 
 pytestmark = [
+    pytest.mark.outside_gate("The whole deployment needs both cores for itself."),
     pytest.mark.timeout(600),
     pytest.mark.needs("agent", "xds"),
     pytest.mark.skipif(sys.platform != "linux", reason="needs network namespaces"),

@@ -345,6 +345,7 @@ def test_run_exits_with_the_code_of_its_program(machine: Machine, name: tuple[st
     machine.waypost(*run, "no-such-program").finish(127)
 
 
+@pytest.mark.outside_gate("It needs Windows or Wine.")
 @only_on_windows
 @pytest.mark.parametrize(
     "arguments",

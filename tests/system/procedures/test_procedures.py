@@ -57,6 +57,7 @@ MARKS = {
 }
 
 
+@pytest.mark.outside_gate("Each case costs over 20 s of CPU time.")
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("scenario", [pytest.param(n, marks=MARKS.get(n, ())) for n in SCENARIOS])
 def test_procedures_work_on_secured_cluster(scenario: str, tmp_path: Path) -> None:

@@ -23,6 +23,8 @@ from tests.support.ports import free_ports
 from tests.support.processes import NodeProcess, Process
 from tests.support.waiting import TIMEOUT_S, wait_until
 
+pytestmark = pytest.mark.outside_gate("It costs 20 s of CPU time for one case.")
+
 SERVICES = [f"service-{number}" for number in range(12)]
 FROZEN_S = [0] * 9 + [2, 5, 9]
 """The shortest freeze of each round, which also lasts until all services have moved.

@@ -9,6 +9,7 @@ from tests.support.namespaces import run_in_namespace
 from tests.support.processes import FREE_PORTS, Cli
 
 
+@pytest.mark.outside_gate("It needs tap devices, which many containers lack.")
 @pytest.mark.skipif(not Path("/dev/net/tun").exists(), reason="the delay needs tap devices")
 def test_calls_survive_loss_of_link_site_and_node() -> None:
     result = run_in_namespace("tests.system.processes.three_sites", "--changes=20", "--cut=6")

@@ -59,6 +59,7 @@ async def cause_snapshots(cluster: ClusterProcesses, directory: Path) -> None:
     )
 
 
+@pytest.mark.outside_gate("It is long, and tests/system/upgrades has the real releases.")
 @pytest.mark.parametrize(
     "engine", ["raft", *(pytest.param(each, marks=pytest.mark.prove) for each in ("paxos", "etcd"))]
 )

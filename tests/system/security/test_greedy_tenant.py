@@ -42,7 +42,11 @@ HELD = FEEDS_MAX + 100
 HOST = "127.1.0.1"
 
 # Seven floods follow each other.
-pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("consul")]
+pytestmark = [
+    pytest.mark.outside_gate("Each case keeps a core busy for a minute or more."),
+    pytest.mark.timeout(600),
+    pytest.mark.needs("consul"),
+]
 
 
 class Entrance(NamedTuple):

@@ -628,6 +628,7 @@ def test_programs_restart_during_an_outage(own_mesh: Mesh) -> None:
     assert post(served.port).status_code == 403
 
 
+@pytest.mark.outside_gate("Its flood takes both cores from the other tests.")
 def test_flood_of_handshakes_does_not_cost_the_lease(own_mesh: Mesh) -> None:
     served, context = enforced(own_mesh, "orders", "--ttl", "3s"), presenting()
     ends_s = time.monotonic() + 8

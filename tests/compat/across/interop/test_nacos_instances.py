@@ -19,7 +19,11 @@ from tests.support.waiting import poll_until
 from waypost._compat.xds.server import SERVICE
 
 # The first run downloads and compiles the clients.
-pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("consul", "nacos", "xds")]
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),
+    pytest.mark.needs("consul", "nacos", "xds"),
+]
 
 
 @pytest.fixture

@@ -10,7 +10,10 @@ from tests.support.clients.eureka.programs import CLIENTS, expect_instances
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.processes import Cli
 
-pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),  # The first run downloads and compiles the clients.
+]
 BLUE, GREEN = "http://127.0.0.1:8001", "http://127.0.0.1:8002"
 
 

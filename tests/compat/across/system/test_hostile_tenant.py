@@ -28,7 +28,10 @@ from waypost._compat.xds import server as xds
 from waypost._compat.xds.report_streams import REPORT_METHODS
 from waypost._server.api.dns.names import Meaning
 
-pytestmark = pytest.mark.needs("agent", "consul", "eureka", "nacos", "xds")
+pytestmark = [
+    pytest.mark.outside_gate("Each case keeps a core busy for a minute or more."),
+    pytest.mark.needs("agent", "consul", "eureka", "nacos", "xds"),
+]
 
 
 async def test_every_operation_has_a_hostile_request(tmp_path: Path) -> None:

@@ -21,6 +21,7 @@ from waypost._compat.xds.server import SERVICE
 pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
 
 
+@pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 @pytest.mark.needs("consul")
 def test_curl_trusts_the_registry_certificate(registry: Secured) -> None:
     curl = ["curl", "-sS", "--cacert", registry.ca, f"https://{registry.https}/v1/catalog/services"]
@@ -30,6 +31,7 @@ def test_curl_trusts_the_registry_certificate(registry: Secured) -> None:
     assert b"web" not in subprocess.check_output(curl)
 
 
+@pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 @pytest.mark.needs("consul")
 def test_py_consul_registers_only_its_own_service(
     registry: Secured, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -44,6 +46,7 @@ def test_py_consul_registers_only_its_own_service(
         assert client.request("health.service", ["web"], {})[1][0]["Service"]["Port"] == 8001
 
 
+@pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 @pytest.mark.needs("consul")
 def test_traefik_routes_only_to_granted_services(registry: Secured, tmp_path: Path) -> None:
     more = [
@@ -57,6 +60,7 @@ def test_traefik_routes_only_to_granted_services(registry: Secured, tmp_path: Pa
         assert not traefik.servers("vault")
 
 
+@pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 @pytest.mark.needs("eureka")
 def test_eureka_client_sends_its_token_in_the_url(registry: Secured, tmp_path: Path) -> None:
     store = ["-keystore", str(tmp_path / "trust.p12"), "-storepass", "changeit"]
@@ -73,6 +77,7 @@ def test_eureka_client_sends_its_token_in_the_url(registry: Secured, tmp_path: P
         assert (client.see("web"), client.see("vault")) == ({"web-1": "UP"}, {})
 
 
+@pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 @pytest.mark.needs("nacos")
 def test_nacos_client_logs_in_and_registers(registry: Secured, tmp_path: Path) -> None:
     options = (
@@ -138,6 +143,7 @@ def test_grpc_follows_a_split_to_one_percentage_point(
     assert counts["old"] == pytest.approx(19_000, abs=200)
 
 
+@pytest.mark.outside_gate("It downloads or compiles third-party programs.")
 @pytest.mark.needs("xds")
 def test_xds_accepts_a_token(registry: Secured) -> None:
     assert stream(registry) == "UNAUTHENTICATED"

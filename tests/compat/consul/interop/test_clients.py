@@ -20,6 +20,8 @@ from tests.support.clients.consul.programs import (
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 @pytest.fixture
 def follower(cluster: ClusterProcesses) -> NodeProcess:

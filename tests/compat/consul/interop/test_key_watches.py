@@ -7,10 +7,13 @@ from pathlib import Path
 from typing import Any
 
 import httpx2
+import pytest
 
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import NodeProcess
 from tests.support.waiting import wait_until
+
+pytestmark = pytest.mark.outside_gate("It runs for long, and the gate has the blocking queries.")
 
 KEYS = [f"soak/{directory}/{number}" for directory in "ab" for number in range(3)]
 PREFIXES = ["soak/", "soak/a/", "soak/b"]

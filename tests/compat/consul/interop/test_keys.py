@@ -19,6 +19,8 @@ from tests.support.clients.consul.programs import (
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 def follower(cluster: ClusterProcesses) -> str:
     """Return the HTTP address of a node that is not the leader."""

@@ -5,6 +5,8 @@ import pytest
 from tests.compat.consul.interop import primaries
 from tests.support.process_cluster import ClusterProcesses
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 @pytest.mark.timeout(600)  # The first run installs Patroni, and a takeover takes a minute.
 def test_paused_patroni_never_becomes_a_second_primary(cluster: ClusterProcesses) -> None:

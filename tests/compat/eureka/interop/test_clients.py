@@ -23,6 +23,8 @@ from tests.support.odd_instances import INSTANCES
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 def expect_health(api: Api, service: str, instance_id: str, expected: str) -> None:
     poll_until(

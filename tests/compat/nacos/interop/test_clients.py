@@ -18,7 +18,10 @@ from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._compat.nacos.names import read_name
 from waypost.errors import WaypostError
 
-pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),  # The first run downloads and compiles the clients.
+]
 
 
 def servers(cluster: ClusterProcesses) -> str:

@@ -7,7 +7,10 @@ import pytest
 from tests.support.clients.nacos.programs import Client
 from tests.support.clients.secured_registry import Secured, registry  # noqa: F401
 
-pytestmark = pytest.mark.timeout(600)  # The first run downloads and compiles the clients.
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),  # The first run downloads and compiles the clients.
+]
 
 
 @pytest.mark.parametrize("kind", ["python", "go", "java", "npm"])

@@ -14,6 +14,8 @@ from tests.support.processes import FREE_API_PORTS, Cli
 from tests.support.waiting import poll_until
 from tests.system.procedures.guides import blocks
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 GUIDE = ["docs/compat/migrate.md"]
 
 

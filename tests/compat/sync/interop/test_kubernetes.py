@@ -10,6 +10,8 @@ import pytest
 from tests.compat.sync.interop.servers import Kubernetes, Provider, Waypost, run_sync, sync_of
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 CORE = "/api/v1/namespaces/default"
 MERGE = {"Content-Type": "application/merge-patch+json"}
 

@@ -20,6 +20,8 @@ from tests.compat.sync.interop import servers as real
 from tests.compat.sync.interop.servers import Provider, Server, Waypost, sync_of
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 Resolve = Callable[[str], list[int]]
 
 

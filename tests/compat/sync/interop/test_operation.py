@@ -28,6 +28,8 @@ from waypost._compat.sync.location import parse_location
 from waypost._compat.sync.loop import connected
 from waypost.model import Instance
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 def output_of(*command: object) -> str:
     return subprocess.run(

@@ -11,6 +11,8 @@ from tests.compat.sync.interop import servers as real
 from tests.compat.sync.interop.servers import Provider, Server, Waypost, run_sync, sync_of
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 CHANGES = 1_000
 ALONE = "Consul Dubbo Dynamo Etcd Eureka GoZero Kubernetes Nacos NacosApi Waypost Zookeeper"
 PAIRS = [f"{name}-Waypost" for name in ALONE.split()]

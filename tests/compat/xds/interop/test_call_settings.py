@@ -18,6 +18,8 @@ from waypost._base.protocol.calls.call_settings import CallSettings, validate_ca
 from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.declarations import DeclaredService
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 AWKWARD_GLOBS = (
     "POST " + "/*a*b*c*".ljust(80, "x"),
     "POST " + "/*a*b*c*".ljust(195, "x"),

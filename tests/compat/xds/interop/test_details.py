@@ -15,6 +15,8 @@ from tests.support.clients.xds.programs import (
 from tests.support.paths import ROOT
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 @pytest.mark.parametrize("kind", ALL)
 def test_calls_follow_the_weights(kind: str, node: Node, tmp_path: Path) -> None:

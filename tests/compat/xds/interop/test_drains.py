@@ -11,7 +11,10 @@ from tests.support.clients.xds.providers import Provider
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),
+]
 
 
 @pytest.fixture

@@ -22,7 +22,10 @@ CHANGE_S = 10
 """The time in which a client must see a change after the loss of a node."""
 CALLS = 5_000
 """With this many random picks, two points are 4.7 standard deviations of a 10% share."""
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),
+]
 
 
 @pytest.fixture

@@ -13,6 +13,8 @@ from tests.support.waiting import poll_until
 from waypost._compat.xds.resources import EDS
 from waypost._compat.xds.server import SERVICE
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterProcesses]:

@@ -20,6 +20,8 @@ from tests.support.paths import ROOT
 from tests.support.processes import Process
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 PAGE = (ROOT / "docs/compat/xds.md").read_text()
 BLOCKS = dict(re.findall(r'^```\w+ title="(.*?)"\n(.*?)^```', PAGE, re.MULTILINE | re.DOTALL))
 SERVING = b"\x08\x01"

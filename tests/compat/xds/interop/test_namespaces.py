@@ -11,6 +11,8 @@ from tests.support.clients.xds.providers import Provider
 from tests.support.clients.xds.secured_cluster import SecuredCluster
 from tests.support.waiting import TIMEOUT_S, poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 
 def expect(caller: Caller, name: str, others: set[str]) -> None:
     def is_reached() -> bool:

@@ -23,6 +23,8 @@ from tests.support.replicas import certified
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost.model import Instance
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 OPEN_CALLS = 1_100
 """More calls than the default limit of 1,024."""
 

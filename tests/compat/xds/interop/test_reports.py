@@ -37,7 +37,11 @@ from tests.support.waiting import poll_until
 
 ROLLBACK_S = 60
 # The first run installs the clients.
-pytestmark = [pytest.mark.timeout(600), pytest.mark.needs("agent")]
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(600),
+    pytest.mark.needs("agent"),
+]
 
 
 @pytest.fixture

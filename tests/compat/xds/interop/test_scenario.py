@@ -12,6 +12,8 @@ from tests.support.clients.xds.providers import Provider
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It downloads or compiles third-party programs.")
+
 SERVICE = "orders"
 Make = Callable[[Path, list[str]], Caller]
 

@@ -17,7 +17,10 @@ KINDS: dict[str, Make] = {
     **ALL,
     "envoy-sotw": lambda directory, nodes, name: Envoy(directory, nodes, name, "GRPC"),
 }
-pytestmark = pytest.mark.parametrize("kind", KINDS)
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.parametrize("kind", KINDS),
+]
 
 
 @pytest.fixture

@@ -17,7 +17,11 @@ from tests.support.systemd_machines import PYTHON, Machine, booted
 from tests.support.waiting import poll_until
 from waypost._apps.deploy import units
 
-pytestmark = [pytest.mark.xdist_group("build"), pytest.mark.timeout(300)]
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.xdist_group("build"),
+    pytest.mark.timeout(300),
+]
 
 _USER: Final = units.builder_of("shop")
 _CACHE: Final = f"/var/cache/{_USER}"

@@ -4,12 +4,15 @@ import json
 import re
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 
 from tests.support.browser import launched
 from tests.support.namespaces import inside_network
 from tests.support.systemd_machines import booted
 from tests.system.deployment.systemd.shop import Shop
+
+pytestmark = pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 
 FIGURES_MS = 60_000
 """Figures appear when their slot is closed, up to 17 seconds after the report."""

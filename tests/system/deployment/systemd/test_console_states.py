@@ -13,6 +13,8 @@ from tests.support.systemd_machines import booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import Shop
 
+pytestmark = pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
+
 
 @pytest.mark.timeout(300)
 def test_page_shows_the_states_of_ps(tmp_path: Path) -> None:

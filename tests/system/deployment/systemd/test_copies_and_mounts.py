@@ -12,7 +12,10 @@ from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import Shop
 from waypost._client.lifecycle.claim import HANDOVER_S
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(600),
+]
 
 WORKER = """
 source = "shop"

@@ -12,7 +12,10 @@ from tests.system.deployment.systemd.stacks import django
 from tests.system.deployment.systemd.stacks.django import GUIDE, Visitor
 from tests.system.deployment.systemd.stacks.site import PROJECT, Site
 
-pytestmark = pytest.mark.timeout(900)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(900),
+]
 
 NOTES = """
 from django.db import models

@@ -8,7 +8,10 @@ import pytest
 
 from tests.support.systemd_machines import PYTHON, Machine, booted
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(400),
+]
 
 FILE = f"""
 source = "shop"

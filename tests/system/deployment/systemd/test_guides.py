@@ -24,7 +24,10 @@ from tests.system.deployment.systemd.operate_guide import (
 )
 from tests.system.deployment.systemd.shop import DEPLOY_S, Shop
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(600),
+]
 
 DEPLOY: Final = Page("deploy.md")
 PROJECT: Final = "/srv/project"

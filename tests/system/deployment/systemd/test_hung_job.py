@@ -7,7 +7,10 @@ import pytest
 
 from tests.support.systemd_machines import booted
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(300),
+]
 
 FILE = """
 source = "shop"

@@ -15,7 +15,11 @@ from tests.support.systemd_machines import PYTHON, booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import DEPLOY_S, Release, Shop
 
-pytestmark = [pytest.mark.xdist_group("interruptions"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.xdist_group("interruptions"),
+    pytest.mark.timeout(600),
+]
 
 SSH: Final = f"""#!/bin/bash
 exec /usr/bin/ssh "$@" < <({PYTHON} /srv/relay.py $PPID 2>/dev/null)

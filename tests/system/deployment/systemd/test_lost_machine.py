@@ -8,6 +8,8 @@ from tests.support.systemd_machines import booted
 from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import Shop
 
+pytestmark = pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
+
 
 @pytest.mark.timeout(600)
 def test_returning_machine_runs_nothing_until_a_deploy_names_it(tmp_path: Path) -> None:

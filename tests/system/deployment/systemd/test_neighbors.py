@@ -124,6 +124,7 @@ def test_neighbor_is_refused_after_a_flush_and_a_reboot(tmp_path: Path) -> None:
         assert not m1.run("nft list ruleset; find /etc -name 'waypost-neighbors*'")
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 def test_machine_without_nftables_gets_only_a_restart_and_says_so(tmp_path: Path) -> None:
     installed("nft", "nftables")
 
@@ -155,6 +156,7 @@ def test_machine_without_nftables_gets_only_a_restart_and_says_so(tmp_path: Path
         poll_until(lambda: "can bypass" not in problems(), problems)
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 def test_recipes_of_the_guides_work_beside_a_refused_neighbor(tmp_path: Path) -> None:
     programs = max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
     if not (programs and shutil.which("caddy") and shutil.which("redis-server")):

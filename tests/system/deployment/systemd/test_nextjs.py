@@ -31,7 +31,10 @@ from tests.support.processes import Process
 from tests.support.systemd_machines import Machine, booted
 from tests.support.waiting import TIMEOUT_S, poll_until
 
-pytestmark = pytest.mark.timeout(1800)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(1800),
+]
 
 GUIDE = Page("nextjs.md")
 GATEWAYS = Page("gateways.md")

@@ -21,7 +21,10 @@ from tests.system.deployment.systemd.operate_guide import (
 )
 from tests.system.deployment.systemd.shop import Release, Shop
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(600),
+]
 
 
 def copy_release(shop: Shop, name: str) -> Release:

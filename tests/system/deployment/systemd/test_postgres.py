@@ -8,7 +8,10 @@ import pytest
 from tests.support.pages import Page
 from tests.support.systemd_machines import PYTHON, booted
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(600),
+]
 
 PAGE = Page("databases.md")
 JOB = """

@@ -8,6 +8,7 @@ from tests.support.systemd_machines import PYTHON, Machine, booted
 from tests.support.waiting import poll_until
 
 pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
     pytest.mark.timeout(900),
     pytest.mark.skipif(
         not Path("/usr/share/redmine").exists(),

@@ -7,7 +7,10 @@ import pytest
 from tests.support.systemd_machines import PYTHON, Machine, booted
 from tests.support.waiting import poll_until
 
-pytestmark = pytest.mark.timeout(300)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(300),
+]
 
 FILE = f"""
 source = "shop"

@@ -4,8 +4,12 @@ import json
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.systemd_machines import booted
 from tests.system.deployment.systemd.shop import Shop
+
+pytestmark = pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 
 BLOG = """
 source = "blog"

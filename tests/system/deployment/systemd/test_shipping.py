@@ -173,6 +173,7 @@ def test_project_is_shipped_built_and_deployed(tmp_path: Path) -> None:
         assert site.job_runs() == ["r1"]
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 def test_release_has_the_cache_and_the_variables_of_the_last(site: Site, current: str) -> None:
     name = site.edit()
     assert re.search(rf"m2: the cache has .*\b{current} .*{name}\b", site.deploy())
@@ -182,6 +183,7 @@ def test_release_has_the_cache_and_the_variables_of_the_last(site: Site, current
     assert site.job_runs().count(name) == 1
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 @pytest.mark.parametrize(
     ("build", "timeout", "why"),
     [
@@ -218,6 +220,7 @@ def test_failed_build_changes_nothing(
         assert not site.has(machine, "refused-password")
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 def test_rollback_has_todays_password(site: Site, current: str) -> None:
     name = site.edit()
     earlier_password, site.password = site.password, "second-password"
@@ -233,6 +236,7 @@ def test_rollback_has_todays_password(site: Site, current: str) -> None:
     site.expect_serving(current)
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 def test_other_application_cannot_read_a_release(site: Site) -> None:
     m1 = site.machines[0]
     folder = m1.run("systemctl show --property=WorkingDirectory --value 'shop-api@*'")
@@ -274,6 +278,7 @@ def _expect_second_run_to_converge(site: Site, name: str) -> None:
         machine.run(f"for each in {_RELEASES}/*; do cat $each/built $each/api.py; done")
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 @pytest.mark.parametrize("victim", [0, 1], ids=["lead", "other"])
 def test_power_cut_during_the_copy(site: Site, current: str, victim: int) -> None:
     machine = site.machines[victim]
@@ -297,6 +302,7 @@ def test_power_cut_during_the_copy(site: Site, current: str, victim: int) -> Non
     large.unlink()
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 @pytest.mark.parametrize("victim", [0, 1], ids=["lead", "other"])
 def test_power_cut_during_the_build(site: Site, current: str, victim: int) -> None:
     machine = site.machines[victim]
@@ -312,6 +318,7 @@ def test_power_cut_during_the_build(site: Site, current: str, victim: int) -> No
     machine.run("cd $(systemctl show -p WorkingDirectory --value 'shop-api@*'); cat ended")
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 @pytest.mark.parametrize("victim", [0, 1], ids=["lead", "other"])
 def test_power_cut_during_the_pruning(site: Site, victim: int) -> None:
     machine = site.machines[victim]

@@ -8,6 +8,8 @@ import pytest
 from tests.support.systemd_machines import PYTHON, booted
 from tests.support.waiting import poll_until
 
+pytestmark = pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
+
 FILE = """
 source = "shop"
 [services.broker.run]

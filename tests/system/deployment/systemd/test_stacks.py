@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.gate import sample
 from tests.support.systemd_machines import booted
 from tests.system.deployment.systemd.stacks import compiled, django, node
 from tests.system.deployment.systemd.stacks.site import Site, Stack
@@ -19,7 +20,13 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 @pytest.mark.parametrize(
-    "stack", [*django.ROWS, *node.ROWS, *compiled.ROWS], ids=lambda stack: stack.name
+    "stack",
+    sample(
+        [*django.ROWS, *node.ROWS, *compiled.ROWS],
+        django.ROWS,
+        "It downloads and builds a whole project.",
+    ),
+    ids=lambda stack: stack.name,
 )
 def test_stack_is_released_twice_and_rolled_back(site: Site, stack: Stack) -> None:
     with site.serving_mirror() as mirror:

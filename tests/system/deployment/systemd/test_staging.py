@@ -2,8 +2,12 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.systemd_machines import PYTHON, booted
 from tests.system.deployment.systemd.shop import PROGRAM
+
+pytestmark = pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 
 STAGING_URL = "http://api.service.shop-staging.ns.waypost"
 SHOP = f"""

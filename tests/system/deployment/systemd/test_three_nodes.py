@@ -14,7 +14,11 @@ from tests.support.waiting import poll_until
 from tests.system.deployment.systemd.shop import Shop
 from tests.system.procedures.guides import blocks
 
-pytestmark = [pytest.mark.xdist_group("three_nodes"), pytest.mark.timeout(600)]
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.xdist_group("three_nodes"),
+    pytest.mark.timeout(600),
+]
 
 
 @pytest.fixture(scope="module")

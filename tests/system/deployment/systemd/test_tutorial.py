@@ -59,6 +59,7 @@ def test_tutorial_rejects_a_release_and_alerts_without_a_failed_call(tmp_path: P
     assert "fails more often" in output
 
 
+@pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes.")
 def test_tutorial_grows_to_three_machines(tmp_path: Path) -> None:
     with booted(tmp_path, ["m1", "m2", "m3"]) as machines:
         output = _follow(TUTORIAL, machines)

@@ -6,7 +6,10 @@ import pytest
 
 from tests.support.systemd_machines import PYTHON, Machine, booted
 
-pytestmark = pytest.mark.timeout(600)
+pytestmark = [
+    pytest.mark.outside_gate("It boots machines with systemd, which takes up to minutes."),
+    pytest.mark.timeout(600),
+]
 
 WRITER = f"""
 cat storage/shipped tmp/pids/shipped

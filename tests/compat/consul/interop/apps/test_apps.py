@@ -21,7 +21,11 @@ from tests.support.paths import ROOT
 from tests.support.processes import FREE_API_PORTS, Cli
 
 # Each test starts a dozen processes, so the tests of this module run one at a time.
-pytestmark = [pytest.mark.timeout(900), pytest.mark.xdist_group("consul-apps")]
+pytestmark = [
+    pytest.mark.outside_gate("It downloads or compiles third-party programs."),
+    pytest.mark.timeout(900),
+    pytest.mark.xdist_group("consul-apps"),
+]
 PACKAGES = {
     "consul": "consul=1.7.3",
     "nomad": "nomad=1.11.3",
