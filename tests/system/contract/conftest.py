@@ -29,19 +29,19 @@ def pytest_itemcollected(item: pytest.Function) -> None:
         item.add_marker("virtual_time")
 
 
-@pytest.fixture(scope="session", params=ENGINES, ids=str)
+@pytest.fixture(scope="package", params=ENGINES, ids=str)
 def engine(request: pytest.FixtureRequest) -> Engine:
     return request.param
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shared_stable(
     engine: Engine, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ThreadedCluster]:
     yield from _run_cluster(engine, tmp_path_factory, STABLE)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def shared_faulty(
     engine: Engine, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[ThreadedCluster]:

@@ -39,4 +39,4 @@ WITH_LEADER = [engine for engine in REPLICATED if engine.has_leader]
 
 def on(engines: Iterable[Engine]) -> pytest.MarkDecorator:
     """Run a test only on these engines."""
-    return pytest.mark.parametrize("engine", engines, ids=str, indirect=True, scope="session")
+    return pytest.mark.parametrize("engine", engines, ids=str, indirect=True, scope="package")
