@@ -22,7 +22,6 @@ gate_packages=(
   npm=npm                # the console's linter, and the Node clients of the full run
   /usr/sbin/needrestart=needrestart # an ordinary server, like sudo
   openssl=openssl        # certificates for etcd with TLS
-  openssl=openssl        # certificates for etcd with TLS
   ps=procps              # lists a server's workers
   prometheus=prometheus  # discovery and alerts
   redis-server=redis-server # the guide to databases, and Celery's broker

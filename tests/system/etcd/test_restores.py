@@ -129,7 +129,6 @@ async def test_rollback_of_files_stops_running_and_later_nodes(
             pass
 
 
-@pytest.mark.prove
 async def test_running_node_logs_in_again_and_names_the_restore(
     server: EtcdServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
