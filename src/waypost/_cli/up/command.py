@@ -24,7 +24,7 @@ from waypost._cli import exits, output
 from waypost._cli.main import main
 from waypost._cli.options import json_option
 from waypost._cli.secret_output import make_private
-from waypost._cli.up import shared_modules  # noqa: F401  (its import has the effect)
+from waypost._cli.up import shared_modules  # noqa: F401  # pyright: ignore[reportUnusedImport]
 from waypost._cli.up.printer import Printer
 from waypost.errors import Invalid
 lazy from waypost._cli.up.registry import LocalRegistry

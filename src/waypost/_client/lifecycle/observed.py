@@ -378,20 +378,20 @@ class ObservedServer(Server):
         if candidates:
             self.settings = self._own_settings.with_hook(candidates[-1].state.settings)
 
-    def _locate(self, stated: Listening | None) -> Listening | None:
+    def _locate(self, reported: Listening | None) -> Listening | None:
         """Return the address to register, or None if there is none yet.
 
-        ``stated`` is the address that the chosen server's workers report. This class accepts it if
-        it has a port. The subclass for ``waypost run`` also searches the program's open sockets.
+        ``reported`` is the address that the chosen server's workers report. This class accepts it
+        if it has a port. The subclass for ``waypost run`` also searches the program's open sockets.
         """
-        if stated is None:
+        if reported is None:
             return None
 
-        has_tcp_port = bool(self.settings.get("port", stated.port))  # A Unix socket has port 0.
+        has_tcp_port = bool(self.settings.get("port", reported.port))  # A Unix socket has port 0.
         if not has_tcp_port:
             self.why_waiting = UNIX_ONLY
             return None
-        return stated
+        return reported
 
     def _select(self, workers: list[Worker]) -> None:
         """Make these workers the registered server, and poll those that are new to it."""
