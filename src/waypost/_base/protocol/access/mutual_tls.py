@@ -18,7 +18,8 @@ import msgspec
 from waypost.errors import Invalid
 from waypost.model import MTLS_KEY, SITE_KEY, Instance, InstanceId, Revision, ServiceName
 
-# How long a certificate lasts. Clients renew it daily, so they survive an outage of six days.
+# How long a certificate lasts. Clients renew it daily, so they survive an outage of six days. The
+# catalog keeps former holders for this long, so a change needs a new cluster version.
 LIFETIME_S: Final = 7 * 86_400
 RENEW_S: Final = 86_400  # How often a client renews its certificate.
 # The age at which a certificate needs attention. Until then, a failed renewal may be an outage.

@@ -25,7 +25,8 @@ REDIRECT: Final = "redirect"
 REDIRECT_LOOP: Final = "redirect_loop"
 _NOT_MODIFIED: Final = 304  # The only 3xx status that does not send the client elsewhere.
 
-# The statuses that count against an instance.
+# The statuses that count against an instance. The console's figures.js repeats them. A node refuses
+# a report whose failing routes have any other status, so an older node would refuse a new one.
 FAILURES: Final = frozenset((
     CONNECT, RESET, TIMEOUT, CANCELED, EXCEPTION, UNKNOWN, REDIRECT_LOOP,
     "429", *map(str, range(500, 600)),

@@ -6,8 +6,8 @@ one machine. A replica that has stopped becomes a problem in these steps:
 1. ``ApplicationOperations.handle`` in ``operations`` has written the record to the log.
 2. About once a second, ``PlacementStates.update`` in ``placements`` compares each placement with
    the instances and runs in the catalog, and decides its state, such as "missing".
-3. If the difference lasts for ``GRACE_NS``, which is in ``programs``, ``placements`` reports the
-   problem ``ReplicaMissing`` or ``ReplicaUnrecorded``.
+3. If the difference lasts for ``GRACE_NS``, ``placements`` reports the problem ``ReplicaMissing``
+   or ``ReplicaUnrecorded``. That constant is in ``programs``, whose problems it delays too.
 4. ``ApplicationOperations.listed`` gives the same comparison to ``waypost ps`` and the console.
 
 The other modules:

@@ -14,7 +14,7 @@ the catalog call them a configuration. An apply takes these steps:
 5. ``operations`` checks the webhooks. It refuses a change that would cut off a client
    (``features/access/in_use.py``) or a caller (``features/mtls/protection.py``). A diff ends here.
 6. ``operations`` writes one command to the log, and the catalog changes all entries or none.
-7. The response has the earlier values from ``stored_entries``, and the ``warnings``.
+7. ``stored_entries`` adds the earlier values to the response, and ``warnings.py`` each warning.
    ``_apps/file/differences.py`` formats the changes, and ``_cli/apply.py`` prints them.
 
 An export only reads, in ``stored_entries``, and ``_apps/file/entries.py`` turns it into TOML.

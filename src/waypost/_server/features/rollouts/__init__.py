@@ -27,7 +27,8 @@ The other modules:
 
 - ``operations`` starts, pauses, resumes, aborts and promotes a rollout.
 - ``routing`` reads and writes routing rules, and validates a split.
-- ``external_checks`` and ``notifications`` call a plan's two webhooks (``transport/webhooks.py``).
+- ``external_checks`` posts the live status to a plan's ``check_url``, and ``notifications`` posts
+  each change of the rule to its ``notify_url``. Both use ``transport/webhooks.py``.
 - ``survey`` reports the problems, such as ``RolloutStuck``, and the metrics.
 
 The parts in other layers:
