@@ -169,10 +169,11 @@ def styled(text: str, style: str) -> Text:
 
 
 def reason_text(view: InstanceView) -> str:
-    """Describe the silence of a registered instance, and the reason for its health."""
+    """Say why a registered instance is suspect, if it is, and give the reason for its health."""
     reasons = [view.why, "gets no calls, because its weight is 0" if view.weight == 0 else ""]
     if view.silence is not msgspec.UNSET and view.heard_ms is not msgspec.UNSET:
-        reasons.insert(0, f"{SILENCE_TEXTS[view.silence]}, silent since {time_text(view.heard_ms)}")
+        since = time_text(view.heard_ms)
+        reasons.insert(0, f"{SILENCE_TEXTS[view.silence]}, no contact since {since}")
     return "; ".join(filter(None, reasons))
 
 

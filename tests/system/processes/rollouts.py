@@ -85,7 +85,7 @@ class Run:
         for name in self.consumers:
             self.wait_for_only(OLD, name)
         poll_until(self._is_reported, "the registry has traffic reports")
-        # A version that started before the command would get its share by instances.
+        # A version that started before the command would get its share of the instances.
         plan = "--to", NEW, *scenario.plan
         self.command = self.m.launch("e", "rollout", "orders", *plan, server=self._operator)
         self.status: Any = self.command.read_json()

@@ -336,7 +336,7 @@ def test_accepted_versions_are_balanced_as_without_a_rule(
         (fleet(a=9, new=1, bad=9), {"a": 90, "new": 10}),
         (fleet(new=1, bad=9), {"new": 100}),
     ],
-    ids=["limit", "share by instances", "alone"],
+    ids=["limit", "share of the instances", "alone"],
 )
 def test_canary_gets_a_limited_share(records: list[Record], expected: dict[str, int]) -> None:
     calls = Consumer(records, replace(ROLLOUT, rejected=("bad",)), "random").call(100)

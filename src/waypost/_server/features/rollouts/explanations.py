@@ -274,7 +274,7 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
     """Explain a version's share of the calls.
 
     Without a split or a canary, calls "follow the instances": a version with 2 of 10 instances gets
-    20%. That is its "share by instances".
+    20%.
     """
     if not fleet.running[version]:
         return "It has no usable instance."
@@ -293,7 +293,7 @@ def _why_share(version: str, share: float, rule: RoutingRule, fleet: Fleet) -> s
         if share > round(step, 2):
             return f"It gets more than its step of {step:g}%, because old instances have gone."
         if share < round(step, 2):
-            return "A canary never gets more than its share by instances."
+            return "A canary never gets more than its share of the healthy instances."
         return f"Step {rule.rollout.step + 1} of its rollout allows {share:g}%."
 
     if not share:

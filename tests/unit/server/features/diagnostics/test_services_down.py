@@ -142,7 +142,7 @@ async def test_history_explains_a_silence_and_its_eviction(server: LocalServer) 
     lost, suspect, *_ = page.changes
     assert (suspect.event, suspect.instance.silence, lost.event) == ("suspect", "session", "lost")
     first, second = (str(row[3]) for row in rows_of([suspect, lost], with_service=False))
-    assert first.startswith("connection lost or lease expired, silent since ")
+    assert first.startswith("connection lost or lease expired, no contact since ")
     assert second.endswith("as many heard instances as silent ones.")
 
 

@@ -67,7 +67,7 @@ def test_problems_follow_the_rule_and_the_instances(
         (canary_rule("3"), "2 3", "accepted", 95, "the remaining calls"),
         (canary_rule("2"), "1 2", "canary", 5, "Step 1"),
         (canary_rule("2", 40), "1 2", "canary", 40, "old instances have gone"),
-        (canary_rule("2", 50, step=2), "1 1 1 2", "canary", 25, "share by instances"),
+        (canary_rule("2", 50, step=2), "1 1 1 2", "canary", 25, "share of the healthy"),
         (rejecting_rule("2"), "1? 2", "rejected", 0, "only if no other version"),
         (rejecting_rule("2"), "1! 2", "rejected", 100, "No accepted version"),
     ],
