@@ -3,8 +3,8 @@
 A call without a session opens a connection, and so does every POST of a ``ServiceConsumer``. Here,
 such a connection is a use of a TLS connection, as ``_base/net/reusable_tls.py`` describes. That
 saves the handshake and nothing else: the inbound proxy admits each use, and opens a new connection
-to its program for it. The request is sent only after the proxy has confirmed both, so a TLS spare
-that turns out to be dead loses no request.
+to its program for it. The request is sent only after the proxy has confirmed both, so a spare
+connection that turns out to be dead loses no request.
 """
 
 import asyncio

@@ -135,7 +135,7 @@ def _keys_to_evict[Key](
 
 
 def _dominant(usage: Counter[str]) -> str | None:
-    """Return the party that dominates a table, if there is one. The name decides a tie."""
+    """Return the tenant or identity that dominates a table, if any. The name decides a tie."""
     if not usage:
         return None
     largest = max(usage, key=lambda name: (usage[name], name))

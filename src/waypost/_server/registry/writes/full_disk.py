@@ -210,7 +210,7 @@ class _Budget(NamedTuple):
     clients send. Otherwise, a check that keeps changing would stop its owner from registering.
     """
 
-    party: str
+    identity_or_tenant: str
     is_from_client: bool
 
 
