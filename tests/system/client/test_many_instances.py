@@ -45,6 +45,8 @@ async def test_close_drains_all_at_once_although_a_consumer_is_silent(
 ) -> None:
     node = cluster.up["a"]
     token = await allow(node, "orders")
+    # Unlike the library, a raw connection does not retry at a node that still lacks the token.
+    await wait_until(lambda: "orders" in cluster.up["b"].node.catalog.identities.by_name)
     async with (
         waypost.connect(connection_string_for(node, token), cache_dir=None) as provider,
         waypost.connect(connection_string_for(node, token), cache_dir=None) as other,
