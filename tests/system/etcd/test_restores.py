@@ -18,6 +18,7 @@ from waypost._server.engine.etcd.recovery import accept_restore
 from waypost._server.engine.etcd.registry_setup import create_registry, init_registry
 from waypost._server.engine.etcd.restores import read_registry_id
 from waypost._server.etcd_client import channels as etcd_channels
+from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.etcd_client.settings import EtcdSettings
 from waypost._server.pki.cluster_secret import generate_cluster_secret
@@ -123,6 +124,27 @@ async def test_rollback_of_files_stops_running_and_later_nodes(
 
         await wait_until(lambda: a.fatal_errors)
         assert "--accept-data-loss" in str(a.fatal_errors[0])
+
+    with pytest.raises(CorruptData, match="--accept-data-loss"):
+        async with diskless(settings, "b"):
+            pass
+
+
+async def test_rollback_is_detected_after_other_entries_have_replaced_the_lost_ones(
+    server: EtcdServer,
+) -> None:
+    settings = server.settings()
+    async with diskless(settings) as a:
+        await a.add(1)
+        etcd_log = a.epoch.etcd_log
+        newest = await a.epoch.client.get(etcd_log.keys.head)
+        # After such a rollback, the log is as long as before, and lacks only the entry's own key.
+        await a.epoch.client.txn([], [rpc.delete(etcd_log.keys.entry(newest.value))])
+        server.kill()
+        await asyncio.to_thread(server.start)
+
+        await wait_until(lambda: a.fatal_errors)
+        assert "restored from a backup" in str(a.fatal_errors[0])
 
     with pytest.raises(CorruptData, match="--accept-data-loss"):
         async with diskless(settings, "b"):

@@ -144,6 +144,7 @@ class EtcdLog:
         self.keys = keys
         self.base = 0  # The index just before this epoch's first entry.
         self.position = LOG_START  # The position up to which entries have been delivered.
+        self._last_entry: LogEntry | None = None
         self.snapshot: SnapshotHead | None = None
         self.bytes_since_snapshot = 0
         self.entries_since_snapshot = 0
@@ -358,7 +359,9 @@ class EtcdLog:
         if registry_id is None:
             raise loss_error(keys)
         self._require_registry_id(registry_id)
-        await require_not_restored(client, keys, version=at.version, revision=at.revision)
+        await require_not_restored(
+            client, keys, version=at.version, revision=at.revision, last_entry=self._last_entry
+        )
 
     def _require_registry_id(self, registry_id: str) -> None:
         if registry_id != self._registry_id:
@@ -386,6 +389,7 @@ class EtcdLog:
             raise restore_error(self.client, evidence)
 
         self.position = Position(entry.version, entry.mod_revision)
+        self._last_entry = entry
         self.bytes_since_snapshot += len(entry.payload)
         self.entries_since_snapshot += 1
         request_id = self._pending_appends.pop(entry.ulid, _NO_REQUEST).request_id

@@ -4,7 +4,8 @@ There are three signs of a restore:
 
 1. etcd's cluster id has changed. However, etcd 3.4.16 derives the id from the peer URLs and the
    cluster token, so a restore in place keeps it.
-2. The log is shorter than this node remembers.
+2. The log lacks entries that this node has seen. Its length alone does not show that, because later
+   appends may have taken their places.
 3. etcd's own Raft log has started over, so that its term or its index is too low.
 
 Each revision takes at least one Raft entry, so the index minus the revision normally never
@@ -22,7 +23,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._server.engine.etcd.layout import Init, Keys, decoded
+from waypost._server.engine.etcd.layout import Init, Keys, LogEntry, SnapshotHead, decoded
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import EtcdClient
 from waypost.errors import CorruptData, Invalid, TimedOut, Unavailable
@@ -51,12 +52,17 @@ def loss_error(keys: Keys) -> CorruptData:
 
 
 async def require_not_restored(
-    client: EtcdClient, keys: Keys, *, version: int = 0, revision: int = 0
+    client: EtcdClient,
+    keys: Keys,
+    *,
+    version: int = 0,
+    revision: int = 0,
+    last_entry: LogEntry | None = None,
 ) -> None:
     """Check the log for signs of a restore, and record etcd's Raft position for later checks.
 
     ``version`` and ``revision`` are the highest version of the head key and the highest etcd
-    revision that this node has seen.
+    revision that this node has seen, and ``last_entry`` is the newest entry that it has received.
 
     Raises:
         CorruptData: etcd was restored from a backup, and no operator has accepted the loss.
@@ -76,7 +82,8 @@ async def require_not_restored(
 
     index = await _raft_index(client, header.revision)
     evidence = ""
-    if head.version < version or header.revision < revision:
+    is_behind = head.version < version or header.revision < revision
+    if is_behind or (last_entry is not None and await _has_lost(client, keys, last_entry)):
         evidence = "it lacks changes that this node has seen"
     elif header.raft_term < init.raft_term or _is_index_too_low(init, index, header.revision):
         evidence = "its Raft log has started over"
@@ -97,6 +104,18 @@ async def require_not_restored(
         value = msgspec.json.encode(replace(init, cluster_id=_RESTORED))
         await client.txn([rpc.exists(keys.init)], [rpc.put(keys.init, value)])
     raise restore_error(client, evidence)
+
+
+async def _has_lost(client: EtcdClient, keys: Keys, entry: LogEntry) -> bool:
+    """Return True if the log still exists, and has neither the entry nor a snapshot of it."""
+    wanted = keys.head, keys.entry(entry.ulid), keys.snaphead
+    response = await client.snapshot_of([rpc.get(key) for key in wanted])
+    head, stored, snapshot = (result.one for result in response.ranges)
+    if stored.exists or not head.exists:
+        return False
+    if not snapshot.exists:
+        return True
+    return decoded(snapshot.value, SnapshotHead, keys.snaphead).version < entry.version
 
 
 def _is_index_too_low(init: Init, index: int, revision: int) -> bool:
