@@ -3,6 +3,7 @@
 import asyncio
 import random
 import re
+import resource
 import ssl
 import sys
 import time
@@ -188,6 +189,8 @@ def test_running_out_of_files_logs_no_traceback(tmp_path: Path, loop: str) -> No
             assert not last.receive()
         else:
             process.wait_for_stderr("cannot accept connections")
+        # Another thread may have had a file open meanwhile. Its descriptor would let the call pass.
+        resource.prlimit(process.pid, resource.RLIMIT_NOFILE, (3, 40))
         first.send(request())
         assert first.read_response().get(b"proxy-status").endswith(b"connection_limit_reached")
         assert "Traceback" not in process.err
