@@ -35,8 +35,8 @@ from waypost._server.features.diagnostics.node_metrics import metrics_of
 from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.diagnostics.states import ServiceStates
-from waypost._server.features.keys import KeyOperations
-from waypost._server.features.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.operations import KeyOperations
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.rollouts.controller import RolloutController

@@ -20,8 +20,8 @@ from waypost._base.protocol.native.commands import (
     ReadKey,
 )
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.features.keys import KeyOperations
-from waypost._server.features.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.operations import KeyOperations
 from waypost.errors import Unavailable, UnknownLockSession, WaypostError
 from waypost.model import Instance
 

@@ -13,8 +13,8 @@ from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.diagnostics.operations import Diagnostics
-from waypost._server.features.keys import KeyOperations
-from waypost._server.features.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.operations import KeyOperations
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.overrides import OverrideOperations
 from waypost._server.features.rollouts.operations import RolloutOperations

@@ -14,7 +14,7 @@ from waypost._base.protocol import field_limits
 from waypost._base.protocol.health_checks import Check
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import PutCheck, PutKey, Register, RegisterChecked
-from waypost._server.features import keys
+from waypost._server.features.keys import operations
 from waypost.errors import Invalid
 from waypost.model import Instance
 from waypost.model._limits import COMMANDS_PER_WRITE_MAX, JSON_VALUES_MAX
@@ -97,7 +97,7 @@ def test_punctuation_in_json_strings_is_not_counted(pairs: dict[str, str]) -> No
 async def test_large_tree_is_deleted_in_bounded_writes(
     server: LocalServer, monkeypatch: pytest.MonkeyPatch, names: list[str], limit: int
 ) -> None:
-    monkeypatch.setattr(keys, "TREE_KEYS_MAX", limit)
+    monkeypatch.setattr(operations, "TREE_KEYS_MAX", limit)
     node, others = server.node, ["s", "t", "t0"]
     await server.registry.write(
         [PutKey(f"/{key}", b"") for key in (*others, *(f"t/{n}" for n in names))]

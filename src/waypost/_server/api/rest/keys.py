@@ -13,7 +13,7 @@ from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.console_handlers import LISTED_MAX
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.features.keys import LockHolder
+from waypost._server.features.keys.operations import LockHolder
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
 from waypost.model import Revision, validate_namespace
