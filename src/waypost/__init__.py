@@ -66,6 +66,7 @@ lazy from waypost._client.calls.request import CallRequest
 lazy from waypost._client.connect import Connector, connect
 lazy from waypost._client.consumer.service_handle import Service, ServiceCall
 lazy from waypost._client.consumer.watch import Watch
+lazy from waypost._client.keys.lock import Lock
 lazy from waypost._client.lookup import ResolveResult
 lazy from waypost._client.provider.check import Check, CheckDefinition
 lazy from waypost._client.provider.desired_state import RegistrationState
@@ -76,6 +77,9 @@ lazy from waypost.errors import (
     CorruptData,
     Denied,
     Invalid,
+    KeyChanged,
+    LockBusy,
+    LockLost,
     NoInstance,
     Overloaded,
     ProtocolViolation,
@@ -149,7 +153,11 @@ __all__ = [
     "Instance",
     "InstanceOverride",
     "Invalid",
+    "KeyChanged",
     "LoadReport",
+    "Lock",
+    "LockBusy",
+    "LockLost",
     "NoInstance",
     "NodeProblem",
     "NodeStatus",

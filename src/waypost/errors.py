@@ -12,9 +12,12 @@
     │   ├── UnknownNode        No node with this name is registered.
     │   ├── UnknownSession     The session has expired.
     │   ├── UnknownLockSession The lock session has expired.
+    │   ├── KeyChanged         The key does not have the expected revision.
     │   ├── Superseded         Another process has registered the same id.
     │   └── TooOld             The outcome of a retried write is no longer known.
     ├── NoInstance             No instance can be picked.
+    ├── LockBusy               Another program holds the lock.
+    ├── LockLost               The lock is no longer held.
     ├── Denied                 The token lacks the required grant.
     ├── Unavailable            The registry cannot respond now. A retry may succeed.
     │   ├── CutOff             The node has lost quorum. Try another node.
@@ -43,6 +46,9 @@ __all__ = [
     "CutOff",
     "Denied",
     "Invalid",
+    "KeyChanged",
+    "LockBusy",
+    "LockLost",
     "NoInstance",
     "Overloaded",
     "ProtocolViolation",
@@ -191,6 +197,15 @@ class UnknownLockSession(Rejected):
     code = "unknown-holder"
 
 
+class KeyChanged(Rejected):
+    """The key does not have the revision that the write requires, so nothing was changed.
+
+    Read the key again, and repeat the write with its new revision.
+    """
+
+    code = "key-changed"
+
+
 class Superseded(Rejected):
     """Another process has registered the same instance id with a newer incarnation.
 
@@ -216,6 +231,24 @@ class NoInstance(WaypostError):
     """
 
     code = "no-instance"
+
+
+class LockBusy(WaypostError):
+    """The lock did not become free within the time that the caller would wait.
+
+    Skip the work, try again later, or wait longer.
+    """
+
+    code = "lock-busy"
+
+
+class LockLost(WaypostError):
+    """The lock is no longer held, so another program may soon have it.
+
+    Stop the work that the lock protects. To continue, acquire the lock again.
+    """
+
+    code = "lock-lost"
 
 
 class Denied(WaypostError):

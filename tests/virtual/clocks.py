@@ -30,7 +30,7 @@ def install() -> None:
     """Replace the clocks for the rest of this interpreter's life."""
     early = [name for name in ("waypost._client", "waypost._server") if name in sys.modules]
     assert not early, f"{early[0]} has bound the real clocks. Import tests.virtual before it."
-    for name in ("monotonic", "perf_counter"):
+    for name in ("monotonic", "perf_counter", "clock_gettime"):
         _replace(name, lambda now_ns: now_ns / 1e9)
         _replace(f"{name}_ns", int)
     _replace("time", lambda now_ns: (_BOOTED_NS + now_ns) / 1e9)
@@ -42,9 +42,9 @@ def install() -> None:
 def _replace(name: str, convert: Callable[[int], float]) -> None:
     real = getattr(time, name)
 
-    def clock() -> float:
+    def clock(*clock_id: int) -> float:
         process = running.process
-        return real() if process is None else convert(process.world.now_ns)
+        return real(*clock_id) if process is None else convert(process.world.now_ns)
 
     # Like the built-in function, the clock must not become a method if a class stores it.
     setattr(time, name, staticmethod(clock))

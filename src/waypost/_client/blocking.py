@@ -10,7 +10,7 @@ their ``with`` block in the child has no effect.
 
 import os
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import wraps
 from types import TracebackType
 from typing import Any, Concatenate, Protocol, Self
@@ -18,11 +18,14 @@ from typing import Any, Concatenate, Protocol, Self
 from waypost._base.os.client_thread import ForkSafeClient, OnClientLoop, client_loop_of
 from waypost._base.os.crashes import crash_of
 from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._client.balance.affinity import AffinityKey
 from waypost._client.balance.policy import PolicyFunction
 from waypost._client.consumer.service import LiveService, StartedCall
 from waypost._client.consumer.watch import ChangeQueue
 from waypost._client.core import ClientCore
+from waypost._client.keys.lock import Lock, hold_blocking
+from waypost._client.keys.lock_attempt import LockAttempt
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
@@ -489,6 +492,38 @@ class BlockingRegistry:
         return BlockingWatch(self._client, lambda core: core.watch(name))
 
     status = _waits_for(Registry.status)
+
+    # Keys and locks
+
+    def lock(
+        self, name: str, *, ttl: float = LOCK_TTL_S, wait: float | None = None
+    ) -> AbstractContextManager[Lock]:
+        """Hold a lock during a ``with`` block, so that no other program holds it then.
+
+        Waiters get the lock in the order in which they asked. The client renews it in the
+        background. If the registry has not confirmed it for two thirds of ``ttl``, it is lost.
+        Nothing can interrupt blocking code, so call ``Lock.check`` between the steps of long work.
+
+        Args:
+            name: The name of the lock, which is also a key, such as "shop/report". The lock does
+                not affect that key's value. A second block for the same name waits for the first,
+                even in the same thread.
+            ttl: The time after which the lock of a dead holder is free, in seconds (5 to 60).
+            wait: How long to wait for the lock, in seconds. 0 tries once. None waits without a
+                limit, also for an unreachable registry.
+
+        Returns:
+            A context manager that yields the ``Lock``, and releases it at the end of the block.
+
+        Raises:
+            Invalid: An argument is invalid.
+            LockBusy: The lock did not become free within ``wait``.
+            LockLost: The lock was lost during the block.
+            Denied: The token may not write this key.
+            Rejected: The cluster version is below 4.
+            Unavailable: The registry did not respond within ``wait``, or refuses the token.
+        """
+        return hold_blocking(LockAttempt(current_core(self).locks, name, ttl, wait))
 
     # Lifecycle
 

@@ -23,6 +23,7 @@ from waypost._base.protocol.routing.rollouts import (
     decode_rollout_status,
 )
 from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._client.keys.lock_attempt import Locks
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
@@ -61,6 +62,9 @@ class ClientCore(ConsumerCore):
             client_loop=self._client_loop,
             timeout_s=options.timeout_s,
             registers=options.registers,
+        )
+        self.locks = Locks(
+            self.channel, self.requests, self.namespace, self._client_loop, options.timeout_s
         )
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
@@ -181,6 +185,7 @@ class ClientCore(ConsumerCore):
             await self.session.close()
         finally:
             self.requests.close()  # An error or a cancellation may have skipped the call above.
+            self.locks.close()
             self.writes.close()
 
     def _close_soon(self) -> None:

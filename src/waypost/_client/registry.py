@@ -7,6 +7,7 @@ from any event loop, but always run on the client's own loop (see ``client_threa
 import asyncio
 import os
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Final, get_args
 from weakref import WeakValueDictionary
 
@@ -24,6 +25,7 @@ from waypost._base.protocol.native.commands import (
     OverrideField,
     SetRouting,
 )
+from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._base.protocol.native.wire import ServiceSummary
 from waypost._base.protocol.overrides import OverrideList
 from waypost._base.protocol.routing.rollout_plan import (
@@ -44,6 +46,8 @@ from waypost._client.consumer.service import LiveService
 from waypost._client.consumer.service_handle import Service
 from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
+from waypost._client.keys.lock import Lock, hold
+from waypost._client.keys.lock_attempt import LockAttempt
 from waypost._client.lookup import NO_STALE_LIMIT, Lookup, ResolveResult
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import HOST_TO_FIND
@@ -838,6 +842,38 @@ class Registry:
             Unavailable: The registry did not respond in time.
         """
         return wire.decode_status(await self._requests.send(wire.STATUS))
+
+    # Keys and locks
+
+    def lock(
+        self, name: str, *, ttl: float = LOCK_TTL_S, wait: float | None = None
+    ) -> AbstractAsyncContextManager[Lock]:
+        """Hold a lock during an ``async with`` block, so that no other program holds it then.
+
+        Waiters get the lock in the order in which they asked. The client renews it in the
+        background. If the registry has not confirmed it for two thirds of ``ttl``, it is lost.
+        The block is then canceled, and raises ``LockLost``.
+
+        Args:
+            name: The name of the lock, which is also a key, such as "shop/report". The lock does
+                not affect that key's value. A second block for the same name waits for the first,
+                even in the same task.
+            ttl: The time after which the lock of a dead holder is free, in seconds (5 to 60).
+            wait: How long to wait for the lock, in seconds. 0 tries once. None waits without a
+                limit, also for an unreachable registry.
+
+        Returns:
+            A context manager that yields the ``Lock``, and releases it at the end of the block.
+
+        Raises:
+            Invalid: An argument is invalid.
+            LockBusy: The lock did not become free within ``wait``.
+            LockLost: The lock was lost during the block.
+            Denied: The token may not write this key.
+            Rejected: The cluster version is below 4.
+            Unavailable: The registry did not respond within ``wait``, or refuses the token.
+        """
+        return hold(LockAttempt(self._core.locks, name, ttl, wait))
 
     # Lifecycle
 

@@ -36,6 +36,7 @@ from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.keys.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.locks import LockOperations
 from waypost._server.features.keys.operations import KeyOperations
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.overrides import OverrideOperations
@@ -152,6 +153,7 @@ def build_features(
     workload_logins = WorkloadLogins(registry, issuers)
     workload_logins.attach()
 
+    keys = KeyOperations(registry)
     return Features(
         registry=registry,
         config=config,
@@ -175,8 +177,9 @@ def build_features(
         load_rounds=load_rounds,
         diagnostics=diagnostics,
         applications=applications,
-        keys=KeyOperations(registry),
+        keys=keys,
         lock_sessions=LockSessionOperations(registry),
+        locks=LockOperations(registry, keys),
         overrides=OverrideOperations(registry),
     )
 

@@ -100,7 +100,7 @@ class Channel:
     def __init__(self, options: ConnectOptions, *, random: Callable[[], float] = random) -> None:
         self._loop = asyncio.get_running_loop()
         self._random = random
-        self._is_static = options.static is not None
+        self.is_static = options.static is not None
         self._connect_timeout_s = options.connect_timeout_s
         self.identity = ClientOrigin(options.registry)
         self._token_warning: asyncio.TimerHandle | None = None
@@ -196,7 +196,7 @@ class Channel:
     @property
     def is_starting(self) -> bool:
         """Whether the channel has never been connected, but has not tried every address yet."""
-        return not (self._is_static or self.has_connected or self._failover.has_tried_all)
+        return not (self.is_static or self.has_connected or self._failover.has_tried_all)
 
     @property
     def is_turned_away(self) -> bool:
@@ -220,7 +220,7 @@ class Channel:
 
     def unavailable(self) -> Unavailable:
         """Build an error that explains why there is no connection."""
-        if self._is_static:
+        if self.is_static:
             return Unavailable(
                 "A 'static:' address has no registry and only provides the listed instances. Add "
                 "NAME=HOST:PORT to $WAYPOST, or use the address of a registry."
@@ -251,7 +251,7 @@ class Channel:
             is_first_connection = not self.has_connected
             may_give_up = give_up == "always" or (give_up != "never" and is_first_connection)
             has_failed = may_give_up and self._failover.has_tried_all
-            if self._is_static or has_failed:
+            if self.is_static or has_failed:
                 raise self.unavailable()
             await self._changed.wait()
 
@@ -342,7 +342,7 @@ class Channel:
         method after a delay.
         """
         self._prefetch_names()
-        if self._is_static:
+        if self.is_static:
             return
 
         while True:

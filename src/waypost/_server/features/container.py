@@ -14,6 +14,7 @@ from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys.lock_sessions import LockSessionOperations
+from waypost._server.features.keys.locks import LockOperations
 from waypost._server.features.keys.operations import KeyOperations
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.overrides import OverrideOperations
@@ -55,4 +56,5 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     applications: ApplicationOperations
     keys: KeyOperations
     lock_sessions: LockSessionOperations
+    locks: LockOperations
     overrides: OverrideOperations

@@ -20,7 +20,7 @@ revision of the value that it changes.
 """
 
 from collections.abc import Sequence
-from typing import Any, ClassVar, Final, Literal, get_args
+from typing import Annotated, Any, ClassVar, Final, Literal, get_args
 
 import msgspec
 
@@ -39,6 +39,7 @@ from waypost._base.protocol.native.declarations import (
     EntryKind,
 )
 from waypost._base.protocol.routing.rules import RoutingRule
+from waypost._base.protocol.versioned import since
 from waypost._base.protocol.versions import NEWEST, V4
 from waypost.model import (
     Attachment,
@@ -250,6 +251,9 @@ class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
     exist, and a negative value disables the check. ``acquire`` is the lock session that takes the
     key's lock if the key is unlocked. ``release`` is the lock session that must currently hold the
     lock.
+
+    A write that ``is_value_only`` ignores the key's lock. It keeps the flags, and for ``cas``, a
+    key that is only a lock does not exist.
     """
 
     key: str
@@ -258,6 +262,7 @@ class PutKey(msgspec.Struct, frozen=True, array_like=True, tag=32, gc=False):
     cas: int = -1
     acquire: str = ""
     release: str = ""
+    is_value_only: Annotated[bool, since(V4)] = False
 
 
 class DropKey(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
@@ -265,11 +270,15 @@ class DropKey(msgspec.Struct, frozen=True, array_like=True, tag=33, gc=False):
 
     The command returns 1, or 0 if ``cas`` does not match the key's revision. Deleting a key that
     does not exist succeeds.
+
+    A deletion that ``is_value_only`` applies to one key, and keeps that key's lock. Its ``cas``
+    works like that of a ``PutKey``, so it also fails if the key is missing.
     """
 
     key: str
     is_prefix: bool = False
     cas: int = -1
+    is_value_only: Annotated[bool, since(V4)] = False
 
 
 class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=False):
@@ -277,6 +286,9 @@ class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=F
 
     A lock session with a TTL is tied to a client session (see ``session_of``) and ends when that
     client session ends. The client session must already be open.
+
+    With a ``key``, the session is a native one, which joins the queue for that key's lock. The
+    command may then be repeated, and gives a free lock to the first session in the queue.
     """
 
     id: str
@@ -287,15 +299,18 @@ class OpenLockSession(msgspec.Struct, frozen=True, array_like=True, tag=34, gc=F
     lock_delay_ms: int
     node_checks: tuple[str, ...] = ()
     service_checks: tuple[str, ...] = ()
+    key: Annotated[str, since(V4)] = ""
 
 
 class CloseLockSession(msgspec.Struct, frozen=True, array_like=True, tag=35, gc=False):
     """Close a lock session, and unlock or delete the keys that it has locked.
 
-    The command returns 1, or 0 if the lock session does not exist.
+    The command returns 1, or 0 if the lock session does not exist. A native session has two special
+    reasons: "released" skips the lock delay, and "disconnected" closes only a session that waits.
     """
 
     id: str
+    reason: Annotated[Literal["", "released", "disconnected"], since(V4)] = ""
 
 
 class ReadKey(msgspec.Struct, frozen=True, array_like=True, tag=37, gc=False):

@@ -144,6 +144,10 @@ APPLICATION: Final = 100
 # and the response is a `PIECE` with the `Standing`.
 STANDING: Final = 101
 
+# Acquires, renews or releases a lock. The body is a `LockRequest` (see `locks`), and the response
+# is a `PIECE` with the `LockState`.
+LOCK: Final = 103
+
 # Frames sent by either side
 PING: Final = 16
 PONG: Final = 17
@@ -274,6 +278,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     site: str = DEFAULT_SITE  # The name of the local site.
     # Whether the node leads other nodes and has not stalled lately, so that it should be quick.
     is_leading: bool = False
+    has_keys: bool = False  # Whether the node understands the requests about keys and locks.
 
 
 class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -308,6 +308,12 @@ def _may_put_key(identity: Identity, command: PutKey) -> bool:
     return all(_may_use_lock_session(identity, holder) for holder in holders)
 
 
+def _may_open_lock_session(identity: Identity, command: OpenLockSession) -> bool:
+    if command.key:
+        return _may_put_key(identity, PutKey(command.key, b"", acquire=command.id))
+    return _may_use_lock_session(identity, command.id)
+
+
 def _may_read_key(identity: Identity, operation: ReadKey | CheckKey) -> bool:
     return _covers_key(identity, identity.grants.keys + identity.grants.keys_read, operation)
 
@@ -357,9 +363,7 @@ COMMAND_RULES: Final[dict[type[Command | Operation], Rule]] = {
     ),
     PutKey: Rule("write {}", _may_put_key),
     DropKey: Rule("delete {}", lambda who, command: _covers_key(who, who.grants.keys, command)),
-    OpenLockSession: Rule(
-        "create a lock session", lambda who, command: _may_use_lock_session(who, command.id)
-    ),
+    OpenLockSession: Rule("create a lock session", _may_open_lock_session),
     CloseLockSession: Rule(
         "destroy this lock session", lambda who, command: _may_use_lock_session(who, command.id)
     ),

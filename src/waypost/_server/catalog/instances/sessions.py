@@ -159,5 +159,5 @@ def _close(catalog: Catalog, session: Session, why: str, cause: Cause) -> int:
     catalog.sessions.remove(session)
     catalog.owners.release((SESSION, session.id))
     catalog.applied.reattached.append(session.id)  # This list also has the ended sessions.
-    session_ended(catalog, session.id)
+    session_ended(catalog, session.id, has_expired=cause == "lost")
     return len(records)

@@ -7,7 +7,8 @@ Consul (``SessionTTLMultiplier``). Clients such as Patroni rely on this and requ
 that they need.
 
 The lock delay gives the former holder time to notice that it lost the lock (Burrows, Chubby, OSDI
-2006, section 2.4).
+2006, section 2.4). A native holder keeps its own deadline, so it has stopped when its lease ends.
+Its lock is therefore delayed only if the session ends early.
 """
 
 from typing import Final
@@ -21,7 +22,9 @@ from waypost._base.protocol.native.commands import (
     Outcome,
     Refused,
 )
+from waypost._server.catalog.clock_counts import count_at
 from waypost._server.catalog.state import Catalog
+from waypost._server.catalog.tables.keys import LOCK_FLAGS, Pair
 from waypost._server.catalog.tables.lock_sessions import LockSession, depends_on, split_check
 from waypost._server.catalog.tables.ownership import LOCK_SESSION, SESSION
 from waypost.errors import Invalid, UnknownLockSession
@@ -50,6 +53,10 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     """Open a lock session. The outcome is the revision at which it was created."""
     table = catalog.lock_sessions
     revision = catalog.revision
+    if command.key and table.is_native(command.id):
+        _pass_on(catalog, command.key)
+        return revision
+
     for reference in depends_on(command):
         if _is_lost(catalog, command.node, reference):
             _, check_id = split_check(reference)
@@ -81,27 +88,42 @@ def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
             command.node_checks,
             command.service_checks,
             revision,
+            command.key,
         )
     )
     table.revision = revision
     catalog.applied.touch().lock_sessions = True
+    if command.key:
+        _pass_on(catalog, command.key)
     return revision
 
 
 def close_lock_session(catalog: Catalog, command: CloseLockSession) -> int:
     """Close a lock session, together with the client session that tracks its TTL."""
+    if command.reason == "disconnected" and catalog.keys.held_by(command.id):
+        return 0
+
     session = catalog.sessions.find(session_of(command.id))
     if session is not None:
         catalog.sessions.remove(session)
         catalog.owners.release((SESSION, session.id))
         catalog.applied.reattached.append(session.id)  # This list also has the ended sessions.
-    return _end(catalog, command.id)
+    return _end(catalog, command.id, has_holder_stopped=command.reason == "released")
 
 
-def session_ended(catalog: Catalog, session_id: SessionId) -> None:
+def session_ended(catalog: Catalog, session_id: SessionId, *, has_expired: bool) -> None:
     """Close the lock session, if any, that depends on a client session that has just ended."""
     if session_id.startswith(_SESSION):
-        _end(catalog, session_id.removeprefix(_SESSION))
+        _end(catalog, session_id.removeprefix(_SESSION), has_holder_stopped=has_expired)
+
+
+def free_at_ms(catalog: Catalog, key: str) -> int:
+    """Return the cluster time before which no native session may lock a key."""
+    delay_ends_ms = catalog.lock_sessions.held_back_until_ms(key)
+    if not catalog.restored_as:
+        return delay_ends_ms
+    # The backup lacks the later locks, whose holders may still be running.
+    return max(delay_ends_ms, catalog.restored_ms + LOCK_DELAY_MS_MAX)
 
 
 def close_locks_with_lost_checks(catalog: Catalog, node: NodeName) -> None:
@@ -130,7 +152,7 @@ def unknown_lock_session(lock_session_id: str) -> Refused:
     )
 
 
-def _end(catalog: Catalog, lock_session_id: str) -> int:
+def _end(catalog: Catalog, lock_session_id: str, *, has_holder_stopped: bool) -> int:
     """Remove a lock session, and release or delete the keys that it has locked.
 
     Return 1 if the lock session existed, and 0 otherwise.
@@ -146,11 +168,12 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
     for key in locked_keys:
         pair = keys.find(key)
         assert pair is not None, "A locked key must exist."
-        if lock_session.behavior == "delete":
+        is_native = key == lock_session.key
+        if lock_session.behavior == "delete" or (is_native and pair.is_only_lock):
             keys.drop(key, catalog.revision)
         else:
             keys.put(msgspec.structs.replace(pair, holder="", revision=catalog.revision))
-        if delay_ms > 0:
+        if delay_ms > 0 and not (is_native and has_holder_stopped):
             table.hold_back(key, catalog.now_ms + delay_ms, catalog.now_ms)
 
     table.remove(lock_session)
@@ -159,7 +182,28 @@ def _end(catalog: Catalog, lock_session_id: str) -> int:
     touched = catalog.applied.touch()
     touched.keys.update(dict.fromkeys(locked_keys))
     touched.lock_sessions = True
+    if lock_session.key:
+        _pass_on(catalog, lock_session.key)
     return 1
+
+
+def _pass_on(catalog: Catalog, key: str) -> None:
+    """Give a key's lock to the first native session in its queue, if the lock is free."""
+    first = catalog.lock_sessions.first_in_queue(key)
+    before = catalog.keys.find(key)
+    is_held = before is not None and bool(before.holder)
+    if not first or is_held or catalog.now_ms < free_at_ms(catalog, key):
+        return
+
+    # The revision makes each token higher than the last. The time does so for a registry that has
+    # started empty, and shows users from the first day that a token needs 64 bits.
+    revision = catalog.revision
+    token = revision + count_at(catalog.now_ms / 1000)
+    pair = before or Pair(key, b"", LOCK_FLAGS, 0, "", created=revision, revision=revision)
+    catalog.keys.put(
+        msgspec.structs.replace(pair, lock_index=token, holder=first, revision=revision)
+    )
+    catalog.applied.touch().keys[key] = None
 
 
 def _is_lost(catalog: Catalog, node: NodeName, reference: str) -> bool:

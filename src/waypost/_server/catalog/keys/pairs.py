@@ -12,6 +12,7 @@ import msgspec
 
 from waypost._base.protocol.native.commands import (
     CheckKey,
+    CloseLockSession,
     DropKey,
     KeyOperation,
     Outcome,
@@ -19,9 +20,9 @@ from waypost._base.protocol.native.commands import (
     ReadKey,
 )
 from waypost._base.protocol.versions import V2
-from waypost._server.catalog.keys.lock_sessions import unknown_lock_session
+from waypost._server.catalog.keys.lock_sessions import close_lock_session, unknown_lock_session
 from waypost._server.catalog.state import Catalog
-from waypost._server.catalog.tables.keys import Pair
+from waypost._server.catalog.tables.keys import LOCK_FLAGS, Pair
 
 # The maximum total size of the keys and values that one transaction may read. The data is returned
 # in the transaction's result, so this limit bounds the size of the result.
@@ -93,6 +94,12 @@ class Draft:
     def commit(self) -> None:
         keys = self._catalog.keys
         revision = self._catalog.revision
+        for key, pair in self._changed.items():
+            # A native holder that loses its key gets the lock delay, so that it can stop in time.
+            holder = self._native_holder(key)
+            if holder and (pair is None or pair.holder != holder):
+                close_lock_session(self._catalog, CloseLockSession(holder))
+
         for step in self._steps:
             if isinstance(step, Pair):
                 keys.put(step)
@@ -103,6 +110,13 @@ class Draft:
 
         if self._changed:
             self._catalog.applied.touch().keys.update(dict.fromkeys(self._changed))
+
+    def _native_holder(self, key: str) -> str:
+        """Return the native session that held a key before this draft, or ""."""
+        pair = self._catalog.keys.find(key)
+        if pair is None or not self._catalog.lock_sessions.is_native(pair.holder):
+            return ""
+        return pair.holder
 
     def _find(self, key: str) -> Pair | None:
         return self._changed[key] if key in self._changed else self._catalog.keys.find(key)
@@ -129,8 +143,14 @@ class Draft:
         before = self._find(key)
         old = before or _blank_pair(key, created=self._catalog.revision)
         # ``cas`` is the revision that the key must have. A negative value sets no condition.
-        if command.cas >= 0 and command.cas != old.revision:
+        has_no_value = command.is_value_only and old.is_only_lock
+        if command.cas >= 0 and command.cas != (0 if has_no_value else old.revision):
             return Miss("stale")
+
+        flags = command.flags
+        if command.is_value_only:
+            # With the flags of a lock, an empty value would not count as one.
+            flags = 0 if old.flags == LOCK_FLAGS and not command.value else old.flags
 
         holder = old.holder
         lock_index = old.lock_index
@@ -140,7 +160,7 @@ class Draft:
                 return Miss("unknown-holder", command.acquire)
             if holder:
                 return Miss("held", holder)
-            if lock_sessions.is_held_back(key, self._catalog.now_ms):  # The lock delay runs.
+            if lock_sessions.is_held_back(key, self._catalog.now_ms) or self._native_holder(key):
                 return Miss("delayed")
             holder = command.acquire
             lock_index = (lock_index or self._lock_index_floor()) + 1
@@ -149,9 +169,7 @@ class Draft:
                 return Miss("not-held", holder)
             holder = ""
 
-        pair = Pair(
-            key, command.value, command.flags, lock_index, holder, old.created, old.revision
-        )
+        pair = Pair(key, command.value, flags, lock_index, holder, old.created, old.revision)
         if pair != before:  # A write that changes nothing keeps the key's revision.
             pair = msgspec.structs.replace(pair, revision=self._catalog.revision)
             self._changed[key] = pair
@@ -167,6 +185,9 @@ class Draft:
         return catalog.revision if catalog.restored_as and catalog.version >= V2 else 0
 
     def _drop(self, command: DropKey) -> list[Pair] | Miss:
+        if command.is_value_only:
+            return self._drop_value(command)
+
         if command.is_prefix:
             gone = [pair.key for pair in self._under(command.key)]
         else:
@@ -178,6 +199,17 @@ class Draft:
         if gone:
             self._changed.update(dict.fromkeys(gone))
             self._steps.append(command)
+        return []
+
+    def _drop_value(self, command: DropKey) -> list[Pair] | Miss:
+        before = self._find(command.key)
+        revision = 0 if before is None or before.is_only_lock else before.revision
+        if command.cas >= 0 and command.cas != revision:
+            return Miss("stale")
+
+        if before is None or not before.holder:
+            return self._drop(DropKey(command.key))
+        self.put(PutKey(command.key, b"", LOCK_FLAGS))
         return []
 
     def _read(self, operation: ReadKey) -> list[Pair] | Miss:

@@ -21,21 +21,20 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from waypost._base.protocol.native.commands import MarkRestored, Outcome, SetRouting
+from waypost._base.protocol.native.commands import (
+    CloseLockSession,
+    MarkRestored,
+    Outcome,
+    SetRouting,
+)
+from waypost._server.catalog.clock_counts import count_at
 from waypost._server.catalog.instances.checks import SIGNS_OF_LIFE, set_silence
+from waypost._server.catalog.keys.lock_sessions import close_lock_session
 from waypost._server.catalog.routing.rollouts import in_state
 from waypost._server.catalog.routing.rules import set_routing
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.services import key_of
 from waypost.model import TTL_MS_DEFAULT, Record, Revision, Silence, is_resolvable
-
-# The Unix time from which revisions are counted, which is the beginning of 2026.
-_START_S: Final = 1_767_225_600
-
-# This rate is more than the entries that a log can commit in a second. Revisions stay below 10**14
-# until 2057, so that Lua prints them exactly, and below Consul's timed indexes (2**50) for over 300
-# years.
-_REVISIONS_PER_S: Final = 100_000
 
 # The number of revisions to skip if the clock is behind the catalog, and therefore of no use.
 _FALLBACK_GAP: Final = 1 << 30
@@ -47,7 +46,7 @@ WHY_PAUSED: Final = (
 
 def unused_revision(last: Revision, now_s: float) -> Revision:
     """Return a revision above ``last`` that no log has reached by the Unix time ``now_s``."""
-    by_clock = int((now_s - _START_S) * _REVISIONS_PER_S)
+    by_clock = count_at(now_s)
     return by_clock if by_clock > last else last + _FALLBACK_GAP
 
 
@@ -74,12 +73,17 @@ def renumber(catalog: Catalog, revision: Revision) -> None:
 
 
 def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
-    """Mark the instances and pause the rollouts, and return the number of marked instances."""
+    """End native locks, mark the instances and pause the rollouts. Return the number marked."""
     if catalog.restored_as == command.cluster:  # This restore has already been applied.
         return 0
 
     catalog.restored_as = command.cluster
     catalog.restored_ms = catalog.now_ms
+
+    # A native lock may have passed to another holder since the backup.
+    for lock_session in catalog.lock_sessions.all():
+        if lock_session.key:
+            close_lock_session(catalog, CloseLockSession(lock_session.id))
 
     count = 0
     for name in catalog.service_names():

@@ -34,6 +34,9 @@ from waypost.model import Revision
 
 PAIR_BYTES: Final = 256  # The approximate memory overhead of a pair, beyond its key and value.
 
+# The flags of a key that a lock has created. Consul's Go client refuses to lock any other key.
+LOCK_FLAGS: Final = 0x2DDCCBC058A50C18
+
 # The maximum number of tombstones, which record deleted keys. Computing the revision of a prefix
 # scans the tombstones, so the limit keeps that scan short.
 TOMBSTONES_MAX: Final = 4_096
@@ -55,12 +58,17 @@ class Pair(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes
     flags: int
 
-    # How many times the key has been locked. Clients can use it as a fencing token.
+    # Each lock of Consul's API adds 1. A native lock sets it to its fencing token.
     lock_index: int
 
     holder: str  # The id of the lock session that holds the key, or "" if it is not locked.
     created: Revision
     revision: Revision
+
+    @property
+    def is_only_lock(self) -> bool:
+        """Whether a lock has created the key, and nobody has given it a value."""
+        return self.flags == LOCK_FLAGS and not self.value
 
 
 class KeyTable:

@@ -1,11 +1,13 @@
 """The table of lock sessions and lock delays."""
 
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from waypost._base.protocol.health_checks import ALIVE, NodeName
 from waypost._base.protocol.native.commands import OpenLockSession
+from waypost._base.protocol.versioned import since
+from waypost._base.protocol.versions import V4
 from waypost._server.indexes import discard_from
 from waypost.model import Revision, ServiceName
 
@@ -27,12 +29,14 @@ class LockSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     node_checks: tuple[str, ...]
     service_checks: tuple[str, ...]
     created: Revision
+    key: Annotated[str, since(V4)] = ""  # The key that a native session holds or waits for.
 
 
 class LockSessionTable:
     """All open lock sessions by id, in creation order.
 
-    Invariant: ``dependent`` contains exactly the lock sessions that depend on a check.
+    Invariant: ``dependent`` contains exactly the lock sessions that depend on a check, and
+    ``_queues`` exactly the native ones.
     """
 
     def __init__(self) -> None:
@@ -43,6 +47,9 @@ class LockSessionTable:
 
         # The ids of the lock sessions that depend on a check, grouped by node.
         self.dependent: dict[NodeName, dict[str, None]] = {}
+
+        # The ids of each key's native sessions, oldest first, including the one that holds it.
+        self._queues: dict[str, dict[str, None]] = {}
 
         # The cluster time at which each key's lock delay ends. Some may have expired.
         self._delays: dict[str, int] = {}
@@ -56,6 +63,14 @@ class LockSessionTable:
     def find(self, lock_session_id: str) -> LockSession | None:
         return self._by_id.get(lock_session_id)
 
+    def is_native(self, lock_session_id: str) -> bool:
+        lock_session = self._by_id.get(lock_session_id)
+        return lock_session is not None and bool(lock_session.key)
+
+    def first_in_queue(self, key: str) -> str:
+        """Return the id of a key's oldest native session, or "" if it has none."""
+        return next(iter(self._queues.get(key, ())), "")
+
     def all(self) -> list[LockSession]:
         return list(self._by_id.values())
 
@@ -63,10 +78,13 @@ class LockSessionTable:
         self._by_id[lock_session.id] = lock_session
         if depends_on(lock_session):
             self.dependent.setdefault(lock_session.node, {})[lock_session.id] = None
+        if lock_session.key:
+            self._queues.setdefault(lock_session.key, {})[lock_session.id] = None
 
     def remove(self, lock_session: LockSession) -> None:
         del self._by_id[lock_session.id]
         discard_from(self.dependent, lock_session.node, lock_session.id)
+        discard_from(self._queues, lock_session.key, lock_session.id)
 
     def hold_back(self, key: str, until_ms: int, now_ms: int) -> None:
         """Prevent a key from being acquired until ``until_ms``."""
@@ -81,7 +99,11 @@ class LockSessionTable:
 
     def is_held_back(self, key: str, now_ms: int) -> bool:
         """Return True if the key's lock delay is still in effect."""
-        return self._delays.get(key, 0) > now_ms
+        return self.held_back_until_ms(key) > now_ms
+
+    def held_back_until_ms(self, key: str) -> int:
+        """Return the end of the key's latest lock delay, or any earlier time if that is over."""
+        return self._delays.get(key, 0)
 
     def delays(self, now_ms: int) -> list[tuple[str, int]]:
         """Return the active lock delays as (key, end time) pairs."""

@@ -2,4 +2,5 @@
 
 - ``operations`` writes keys, and runs transactions.
 - ``lock_sessions`` opens, renews and closes the sessions of Consul's API.
+- ``locks`` serves the locks of native clients.
 """
