@@ -75,8 +75,10 @@ class LockAttempt:
     Call ``release`` in any case, also if ``acquire`` has failed or was canceled.
     """
 
-    def __init__(self, locks: Locks, name: str, ttl_s: float, wait_s: float | None) -> None:
-        """Validate the arguments of ``Registry.lock``."""
+    def __init__(
+        self, locks: Locks, name: str, ttl_s: float, wait_s: float | None, program: str = ""
+    ) -> None:
+        """Validate the arguments of ``Registry.lock``. Others see the holder as ``program``."""
         validate_name(name)
         self._ttl_ms = validate_duration_ms("ttl", ttl_s)
         validate_ttl(self._ttl_ms)
@@ -96,6 +98,7 @@ class LockAttempt:
 
         self._locks = locks
         self._client_loop = locks.client_loop
+        self._program = (program or own_name(""))[:200]
         self._pid = os.getpid()
         self._nonce = secrets.token_bytes(NONCE_BYTES)
         self._trusted_s = LOST_PART * ttl_s
@@ -231,7 +234,7 @@ class LockAttempt:
             self._nonce,
             self._ttl_ms,
             round(wait_s * 1000),
-            program=own_name("")[:200],
+            program=self._program,
             machine=socket.gethostname(),
         )
 
