@@ -13,11 +13,13 @@
     70   A disk failure or an internal error stopped the node. It recovers on restart.
     71   The node cannot listen on its address.
     74   A file or directory cannot be read or written.
+    75   The lock did not become free in time, so the command has not run.
+    76   The lock was lost, so the command was stopped.
     130  The command was interrupted with Ctrl-C.
     141  The output pipe was closed.
 
-Codes 64 to 74 follow BSD's sysexits(3), so a usage error cannot be mistaken for a lookup result (1
-or 2). ``waypost run -- CMD`` exits with the exit code of CMD.
+Codes 64 to 76 follow BSD's sysexits(3), so a usage error cannot be mistaken for a lookup result (1
+or 2). Otherwise, ``waypost run`` and ``waypost lock`` exit with the exit code of their command.
 """
 
 from typing import Final
@@ -25,6 +27,8 @@ from typing import Final
 from waypost.errors import (
     CorruptData,
     Invalid,
+    LockBusy,
+    LockLost,
     NoInstance,
     StorageFailed,
     Unauthenticated,
@@ -49,6 +53,8 @@ DISK_FAILED: Final = 70
 BROKEN: Final = 70
 CANNOT_LISTEN: Final = 71
 FILE_FAILED: Final = 74
+LOCK_BUSY: Final = 75
+LOCK_LOST: Final = 76
 INTERRUPTED: Final = 130
 PIPE_CLOSED: Final = 141
 
@@ -59,6 +65,10 @@ def exit_code_of(error: WaypostError) -> int:
             return UNKNOWN
         case NoInstance():
             return NONE_HEALTHY
+        case LockBusy():
+            return LOCK_BUSY
+        case LockLost():
+            return LOCK_LOST
         case Unauthenticated():
             return REFUSED
         case Unavailable():

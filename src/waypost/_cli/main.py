@@ -84,6 +84,7 @@ _MORE_COMMANDS: Final = {
         "diff": Command("apply:diff", "Show what 'apply' would change."),
         "apply": Command("apply:apply", "Apply a configuration from TOML files."),
         "export": Command("apply:export", "Print the configuration as TOML."),
+        "lock": Command("lock:lock", "Run a command on one machine at a time."),
     },
     "Access": {
         "whoami": Command("whoami:whoami", "Show your identity, permissions and namespace."),

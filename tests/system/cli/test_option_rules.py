@@ -50,6 +50,7 @@ logs: --ssh --follow --lines --since --until --grep --as-machine
 exec: --ssh --as-machine
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
+lock: --wait --ttl
 ui: --port
 allow: --deploy --calls --no-register --add --anyway --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin
