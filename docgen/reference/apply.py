@@ -50,8 +50,8 @@ def page() -> Iterator[str]:
     )
     yield table(("Key", "Type", "Default", "Description"), map(_row, _release_fields()))
     yield (
-        "Every value of a program, except `calls`, `after`, `only` and `data`, may "
-        "be a string with "
+        "Every value of a program, except `calls`, `keys`, `keys_read`, `after`, `only` and "
+        "`data`, may be a string with "
         '[variables](../how-to/up.md#use-variables), such as `replicas = "${COUNT:-2}"`.'
     )
     yield (

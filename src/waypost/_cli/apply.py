@@ -24,6 +24,7 @@ from waypost._apps.file.files import (
     read_documents,
     with_file,
 )
+from waypost._apps.file.programs import check_keys_supported
 from waypost._apps.file.tables import TABLES, values_of
 from waypost._base.os.terminal import visible, warn
 from waypost._base.protocol.native import wire
@@ -45,7 +46,7 @@ from waypost._cli.options import (
     with_options,
 )
 from waypost._cli.output import echo
-from waypost._client.admin import request_configuration
+from waypost._client.admin import read_status, request_configuration
 from waypost.errors import Denied, Invalid, Rejected, Unavailable
 from waypost.model import qualified
 from waypost.model._limits import REQUEST_BYTES_MAX
@@ -77,9 +78,9 @@ _file_options = with_options(
 def apply(path: Path, server: str, **options: Any) -> int | None:
     """Declare the services, workers, jobs, identities and trust rules in a file or a directory.
 
-    Each program in the files gets an identity that may register it and call its dependencies.
-    The registry makes all changes or none, and a second run changes nothing. Running rollouts
-    and the splits that you have set stay as they are. See docs/how-to/gitops.md.
+    Each program in the files gets an identity that may register it, call its dependencies and use
+    its keys. The registry makes all changes or none, and a second run changes nothing. Running
+    rollouts and the splits that you have set stay as they are. See docs/how-to/gitops.md.
 
     If the command switches mtls = "enforced" on, it waits up to 15 s for the instances to confirm.
     If some do not, it names them and exits with 5, and the changes stay.
@@ -132,6 +133,10 @@ async def _send(
         raise
 
     configuration = _configuration_at(path, namespace, default)
+    if any(program.uses_keys for program in configuration.programs.values()):
+        status, _address = await read_status(server)
+        check_keys_supported(configuration.programs.values(), status.cluster_version)
+
     wanted = _command_for(configuration, prune=prune, take_over=take_over)
     request = ConfigurationRequest(action, wanted, anyway)
     if len(wire.encode(request)) > REQUEST_BYTES_MAX:

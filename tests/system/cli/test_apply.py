@@ -13,6 +13,7 @@ from tests.support.processes import Cli
 from tests.support.secured import bearer, connection_string_for
 from tests.support.workload_logins import KEY, RULE, jwks, signed
 from tests.system.cli.secured_site import Site
+from waypost._base.protocol.versions import V3
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.cluster.restore import restore
 from waypost._server.transport.allowed_addresses import ANYWHERE
@@ -380,3 +381,43 @@ def test_prune_refuses_a_file_without_entries(site: Site) -> None:
             refused = site.run(action, str(path), "--prune", "--anyway")
             assert (refused.code, "b.toml declares no entries" in refused.err) == (64, True)
     assert site.names() == ["a", "b"]
+
+
+MAIL = 'source = "shop"\n[workers.mail]\ncommand = "a"\n'
+
+
+def test_keys_of_a_program_are_shown_granted_and_taken_away(site: Site) -> None:
+    site.apply(MAIL)
+    with_keys = MAIL + 'keys = ["shop/"]\nkeys_read = ["flags/"]'
+
+    assert site.send("diff", with_keys).out.splitlines()[:-1] == [
+        "~ [identities.mail]",
+        '+     keys = ["shop/*"]',
+        '+     keys_read = ["flags/*"]',
+    ]
+
+    site.apply(with_keys)
+    assert 'keys = ["shop/*"]' in site.run("export").out
+
+    site.apply(MAIL)
+    assert "keys" not in site.run("export").out
+
+
+def test_only_an_admin_grants_keys_to_a_program(site: Site) -> None:
+    site.apply('[identities.ci]\noperate = ["*"]\nkeys = ["shop/"]', file="teams")
+
+    refused = site.send("apply", MAIL + 'keys = ["shop/"]', by="ci")
+
+    assert refused.code == 4
+    assert "Only an admin may add or change an identity" in refused.err
+
+
+@pytest.mark.parametrize("action", ["diff", "apply"])
+def test_keys_of_a_program_need_cluster_version_4(site: Site, action: str) -> None:
+    site.server.node.catalog.version = V3
+
+    refused = site.send(action, MAIL + 'keys = ["shop/"]')
+
+    assert refused.code == 4
+    assert "then run 'waypost cluster upgrade'" in refused.err
+    assert site.names("workers") == []

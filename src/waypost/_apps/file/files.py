@@ -434,6 +434,8 @@ def _add_identity(entries: dict[EntryKey, Written], program: FileProgram, namesp
         declared,
         register=declared.register + needed.register,
         calls=declared.calls + needed.calls,
+        keys=declared.keys + needed.keys,
+        keys_read=declared.keys_read + needed.keys_read,
     )
     entries["identities", name] = Written(validate_grants(combined), place)
     return name

@@ -19,6 +19,7 @@ from waypost._apps.file.options import Option, validate_options
 from waypost._apps.file.schedules import check_schedule
 from waypost._apps.file.tables import (
     INVALID_MACHINES,
+    KEY_GRANTS,
     NO_VARIABLES,
     PROGRAM_OPTIONS,
     TYPED_KEYS,
@@ -27,9 +28,16 @@ from waypost._apps.file.tables import (
 )
 from waypost._apps.file.upstreams import refuse_leaving_namespace, services_of_upstreams
 from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
-from waypost._base.protocol.access.identities import Grants, refuse_lists, validate_identity
+from waypost._base.protocol.access.identities import (
+    ANY_NAMESPACE,
+    Grants,
+    refuse_lists,
+    validate_identity,
+)
+from waypost._base.protocol.access.key_names import full_key, validate_key_name
 from waypost._base.protocol.native.applications import identity_of
-from waypost.errors import Invalid
+from waypost._base.protocol.versions import V4
+from waypost.errors import Invalid, Rejected, shortened
 from waypost.model import qualified, validate_service
 from waypost.model._names import written_name
 
@@ -128,6 +136,10 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind == "job" and not self.schedule
 
     @property
+    def uses_keys(self) -> bool:
+        return bool(self.table.keys or self.table.keys_read)
+
+    @property
     def variable_names(self) -> set[str]:
         """The variables that the table's values use."""
         return variables_in(msgspec.structs.astuple(self.table))
@@ -162,7 +174,14 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         if name in WITHOUT_TOKEN:
             raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
 
-        grants = Grants(register=(self.name,), calls=tuple(self.dependencies), namespace=namespace)
+        # The patterns have no variables, so expanding them only turns $$ into $.
+        grants = Grants(
+            register=(self.name,),
+            calls=tuple(self.dependencies),
+            keys=tuple(variables.expanded(text, {}) for text in self.table.keys),
+            keys_read=tuple(variables.expanded(text, {}) for text in self.table.keys_read),
+            namespace=namespace,
+        )
         return name, validate_identity(name, grants)
 
 
@@ -182,6 +201,7 @@ def program_of(
     _check_variables(table)
     _check_env(table, kind)
     _check_calls(table)
+    _check_key_grants(table)
     _check_paths(table)
 
     mtls = ""
@@ -272,6 +292,16 @@ def check_constant_options(program: FileProgram) -> None:
         raise program.invalid(error.field, error.message) from None
 
 
+def check_keys_supported(programs: Iterable[FileProgram], cluster_version: int) -> None:
+    """Raise ``Rejected`` if the cluster would refuse a program's requests about its keys."""
+    for program in programs:
+        if program.uses_keys and cluster_version < V4:
+            raise Rejected(
+                f"{program.place}: A program's keys need cluster version {V4}, but the cluster has "
+                f"version {cluster_version}. Upgrade all nodes, then run 'waypost cluster upgrade'."
+            )
+
+
 def variables_in(value: object) -> set[str]:
     """Return the variables that any value of a table uses."""
     return {name for text in _texts_in(value) for name in variables.names_in(text)}
@@ -292,7 +322,7 @@ def _check_variables(table: RunTable) -> None:
 
     Also reject a text without a variable, such as "2", in a key that expects a number or a boolean.
     """
-    for key in "calls", "after":
+    for key in "calls", "after", *KEY_GRANTS:
         if variables_in(getattr(table, key)):
             raise Invalid(NO_VARIABLES, field=key)
 
@@ -353,6 +383,35 @@ def _check_calls(table: RunTable) -> None:
             validate_service(service)
     except Invalid as error:
         raise Invalid(error.message, field="calls") from None
+
+
+def _check_key_grants(table: RunTable) -> None:
+    for key in KEY_GRANTS:
+        for pattern in getattr(table, key):
+            try:
+                _check_key_pattern(pattern)
+            except Invalid as error:
+                raise Invalid(error.message, field=key) from None
+
+
+def _check_key_pattern(pattern: str) -> None:
+    """Raise ``Invalid`` unless a pattern matches keys, and only those of its own namespace."""
+    if not pattern:
+        raise Invalid(
+            'The prefix is empty. Write one such as "shop/", or "*" for all keys of the '
+            "program's namespace."
+        )
+    if pattern.startswith(ANY_NAMESPACE):
+        raise Invalid(
+            f"{shortened(pattern, 80)!r} would cover the keys of all namespaces, but a program has "
+            f"only those of its own. Remove {ANY_NAMESPACE!r}."
+        )
+    if "*" in pattern.removesuffix("*"):
+        raise Invalid(
+            f"{shortened(pattern, 80)!r} has a * before its end, where it is no wildcard. Write a "
+            'prefix, such as "shop/".'
+        )
+    validate_key_name(full_key(pattern, ""))
 
 
 def _default_addresses(table: RunTable) -> dict[str, str]:

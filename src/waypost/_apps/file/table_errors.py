@@ -14,6 +14,7 @@ from waypost._apps.file.tables import (
     DURATIONS,
     INNER_TABLES,
     INVALID_MACHINES,
+    KEY_GRANTS,
     NO_VARIABLES,
     RELEASE_KEYS,
     TABLES,
@@ -96,6 +97,8 @@ def _describe_invalid_value(inner_key: tuple[str, ...], problem: str) -> str:
         return 'The value is invalid. Write "up" or "production".'
 
     problem = re.sub(r"`(\w+)`", _type_name, problem)
+    if name in KEY_GRANTS:
+        return f'{problem}. Write a list of prefixes, such as {name} = ["shop/"].'
     if name in DURATIONS:
         return f'{problem}. Write a duration with its unit, such as "30s".'
     return f"{problem}. {_REFERENCE}"

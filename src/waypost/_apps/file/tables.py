@@ -77,6 +77,9 @@ INVALID_MACHINES: Final = 'The value is invalid. Write ["HOST"] or "all".'
 # The top-level keys that only `waypost deploy --from` uses.
 RELEASE_KEYS: Final = "build", "build_timeout", "include"
 
+# The keys of a table whose values grant access to the registry's keys.
+KEY_GRANTS: Final = "keys", "keys_read"
+
 BUILD_TIMEOUT_S: Final = 1800
 
 # The pattern for a text with a variable, which may stand for a value of another type.
@@ -84,6 +87,10 @@ _HAS_VARIABLE: Final = r"\$"
 
 Stage = Literal["up", "production"]  # Where a file is used: under `waypost up`, or anywhere else.
 _Names = tuple[str, ...]
+# Only editors check the pattern, as the command has its own messages.
+_KeyPatterns = tuple[
+    Annotated[str, Meta(extra_json_schema={"pattern": r"^([^/*][^*]*\*?|\*)$"})], ...
+]
 
 
 def _about(text: str, **schema: object) -> Meta:
@@ -277,6 +284,16 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
     ] = {}
     calls: Annotated[
         _Names, _about("The further services that the program may call, by name from Python.")
+    ] = ()
+    keys: Annotated[
+        _KeyPatterns,
+        _about(
+            'The prefixes, such as "shop/", or the single keys that the program may read, write '
+            "and lock in its namespace."
+        ),
+    ] = ()
+    keys_read: Annotated[
+        _KeyPatterns, _about("The prefixes or the single keys that it may only read.")
     ] = ()
     after: Annotated[
         _Names,

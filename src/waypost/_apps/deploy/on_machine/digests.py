@@ -97,7 +97,7 @@ def _hashed_table(
             table[key] = value
 
     # These keys came later than the hash, and have no default that marks them as unset.
-    for key in "volumes", "temporary":
+    for key in "volumes", "temporary", "keys", "keys_read":
         if not table[key]:
             del table[key]
 

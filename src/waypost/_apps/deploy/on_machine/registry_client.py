@@ -30,6 +30,7 @@ from waypost._apps.deploy.on_machine.survey import ReleaseFolder
 from waypost._apps.file import differences
 from waypost._apps.file.environments import in_environment
 from waypost._apps.file.files import DEFAULT_FILE, with_file, without_options_of_apply
+from waypost._apps.file.programs import check_keys_supported
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.access.mutual_tls import ProtectionRequest
 from waypost._base.protocol.native.applications import (
@@ -115,6 +116,9 @@ class DeployRegistry:
         Returns:
             The lines that describe the changes of the registry.
         """
+        status, _address = await read_status(self._server)
+        check_keys_supported(self._release.configuration.programs.values(), status.cluster_version)
+
         difference = await self._send("diff", self._file_entries)
         _refuse_foreign_names(self._release, difference)
 

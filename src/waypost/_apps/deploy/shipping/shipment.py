@@ -35,6 +35,7 @@ from waypost._apps.deploy.shipping.selection import Selection
 from waypost._apps.deploy.shipping.variables import hash_of, read_variables, share_of
 from waypost._apps.file.environments import in_environment
 from waypost._apps.file.files import DEFAULT_FILE, Configuration, configuration_in
+from waypost._apps.file.programs import check_keys_supported
 from waypost._apps.file.variables import Environment
 from waypost._base.protocol.native.applications import ApplicationRecord
 from waypost._base.protocol.native.placements import kept_releases
@@ -104,6 +105,9 @@ class Shipment:
         if history is None:
             raise lead_without_node(names[0])
         safeguards.check_cluster_version(history.state)
+        if options.intent == "release":  # The deploy would check this only after the build.
+            programs = project.configuration.programs.values()
+            check_keys_supported(programs, history.state.cluster_version)
 
         # Only a machine with a node knows the first machine's key, and only it can be trusted.
         trusted = {self._lead: history}

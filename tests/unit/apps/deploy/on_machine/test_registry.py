@@ -43,6 +43,7 @@ from waypost._base.protocol.native.commands import (
     ReportCheck,
 )
 from waypost._base.protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._base.protocol.versions import V3
 from waypost._client.admin import request_configuration
 from waypost.errors import Invalid, Rejected, Unavailable
 
@@ -949,3 +950,41 @@ async def test_programs_that_a_deploy_removes_may_stop_without_an_error(shop: _S
 
     await registry.restore([])
     assert (await shop.stored()).services["eu/db"].min_instances == 1
+
+
+def _with_keys(prefix: str) -> str:
+    return f'services."eu/api".run = {{ command = "a", keys = ["{prefix}"] }}'
+
+
+async def _granted_keys(shop: _Shop) -> tuple[str, ...]:
+    return (await shop.stored()).identities["eu.api"].keys
+
+
+async def test_old_keys_stay_granted_until_the_release_runs(shop: _Shop) -> None:
+    await shop.deploy(_with_keys("old/"))
+
+    registry = await shop.begin(_with_keys("new/"))
+    assert await _granted_keys(shop) == ("new/*", "old/*")
+
+    await registry.finish({})
+    assert await _granted_keys(shop) == ("new/*",)
+
+    await shop.deploy(FIRST)
+    assert await _granted_keys(shop) == ()
+
+
+async def test_failed_release_loses_its_new_keys(shop: _Shop) -> None:
+    await shop.deploy(_with_keys("old/"))
+    registry = await shop.begin(_with_keys("new/"))
+
+    await registry.restore([])
+
+    assert await _granted_keys(shop) == ("old/*",)
+
+
+async def test_only_a_release_with_keys_needs_cluster_version_4(shop: _Shop) -> None:
+    shop.server.node.catalog.version = V3
+
+    await shop.registry(FIRST).check({}, [])
+    with pytest.raises(Rejected, match="then run 'waypost cluster upgrade'"):
+        await shop.registry(_with_keys("shop/")).check({}, [])
