@@ -32,6 +32,7 @@ lazy from waypost._base.protocol.access.credentials import AuthMode
 lazy from waypost._base.protocol.calls.call_settings import PolicyName
 lazy from waypost._base.protocol.health_checks import CheckKind, CheckState, CheckStatus
 lazy from waypost._base.protocol.native.commands import OverrideField
+lazy from waypost._base.protocol.native.keys import Key
 lazy from waypost._base.protocol.native.provider_wire import Checked, Drained
 lazy from waypost._base.protocol.native.wire import (
     Consistency,
@@ -153,6 +154,7 @@ __all__ = [
     "Instance",
     "InstanceOverride",
     "Invalid",
+    "Key",
     "KeyChanged",
     "LoadReport",
     "Lock",

@@ -495,6 +495,11 @@ class BlockingRegistry:
 
     # Keys and locks
 
+    key = _waits_for(Registry.key)
+    keys = _waits_for(Registry.keys)
+    put_key = _waits_for(Registry.put_key)
+    delete_key = _waits_for(Registry.delete_key)
+
     def lock(
         self, name: str, *, ttl: float = LOCK_TTL_S, wait: float | None = None
     ) -> AbstractContextManager[Lock]:

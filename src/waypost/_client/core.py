@@ -24,6 +24,7 @@ from waypost._base.protocol.routing.rollouts import (
 )
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.keys.lock_attempt import Locks
+from waypost._client.keys.store import KeyStore
 from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
@@ -66,6 +67,7 @@ class ClientCore(ConsumerCore):
         self.locks = Locks(
             self.channel, self.requests, self.namespace, self._client_loop, options.timeout_s
         )
+        self.keys = KeyStore(self, self.requests, self.writes)
         self._watchdog: LoopWatchdog | None = None
         if program is not None:
             self._watchdog = LoopWatchdog(

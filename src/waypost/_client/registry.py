@@ -25,6 +25,7 @@ from waypost._base.protocol.native.commands import (
     OverrideField,
     SetRouting,
 )
+from waypost._base.protocol.native.keys import Key
 from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._base.protocol.native.wire import ServiceSummary
 from waypost._base.protocol.overrides import OverrideList
@@ -48,6 +49,7 @@ from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
 from waypost._client.keys.lock import Lock, hold
 from waypost._client.keys.lock_attempt import LockAttempt
+from waypost._client.keys.store import encode_value
 from waypost._client.lookup import NO_STALE_LIMIT, Lookup, ResolveResult
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import HOST_TO_FIND
@@ -844,6 +846,84 @@ class Registry:
         return wire.decode_status(await self._requests.send(wire.STATUS))
 
     # Keys and locks
+
+    @on_client_loop
+    async def key(self, name: str) -> Key | None:
+        """Read a key. The result reflects every write that was acknowledged before this call.
+
+        Args:
+            name: The name of the key, such as "shop/limit".
+
+        Returns:
+            The key, or None if it does not exist or is only a lock.
+
+        Raises:
+            Invalid: The name is malformed.
+            Denied: The token may not read this key.
+            Rejected: The cluster version is below 4.
+            Unavailable: The registry did not respond in time.
+        """
+        keys = await self._core.keys.read(name, is_prefix=False)
+        return keys[0] if keys else None
+
+    @on_client_loop
+    async def keys(self, prefix: str = "") -> tuple[Key, ...]:
+        """Read all keys under a prefix, as they were at one moment during this call.
+
+        Args:
+            prefix: The start of the names, such as "shop/". Defaults to all keys.
+
+        Returns:
+            The keys in the order of their names, without those that are only locks.
+
+        Raises:
+            Invalid: The prefix is malformed.
+            Denied: The token may not read the whole prefix.
+            Rejected: The prefix has more than 100,000 keys or 16 MiB, or the cluster version is
+                below 4.
+            Unavailable: The registry did not respond in time.
+        """
+        return await self._core.keys.read(prefix, is_prefix=True)
+
+    @on_client_loop
+    async def put_key(
+        self, name: str, value: str | bytes, *, revision: Revision | None = None
+    ) -> None:
+        """Set the value of a key. The write is applied at most once, even if a node fails.
+
+        Args:
+            name: The name of the key, such as "shop/limit".
+            value: The value, with at most 512 KiB. A string is stored as UTF-8.
+            revision: The ``Key.revision`` that the key must still have, or 0 if the key must not
+                exist. By default, any value is replaced.
+
+        Raises:
+            Invalid: An argument is invalid.
+            KeyChanged: The key does not have this revision.
+            Denied: The token may not write this key.
+            Rejected: The store is full, or the cluster version is below 4.
+            Unavailable: The registry did not respond in time. After ``TimedOut``, the key may
+                still be written.
+        """
+        await self._core.keys.write(name, encode_value(value), revision)
+
+    @on_client_loop
+    async def delete_key(self, name: str, *, revision: Revision | None = None) -> None:
+        """Delete a key, if it exists. A lock of the same name stays held.
+
+        Args:
+            name: The name of the key, such as "shop/limit".
+            revision: The ``Key.revision`` that the key must still have.
+
+        Raises:
+            Invalid: An argument is invalid.
+            KeyChanged: The key does not have this revision.
+            Denied: The token may not write this key.
+            Rejected: The cluster version is below 4.
+            Unavailable: The registry did not respond in time. After ``TimedOut``, the key may
+                still be deleted.
+        """
+        await self._core.keys.write(name, None, revision)
 
     def lock(
         self, name: str, *, ttl: float = LOCK_TTL_S, wait: float | None = None

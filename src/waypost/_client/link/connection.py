@@ -224,11 +224,11 @@ class NodeConnection(asyncio.Protocol):
         self._send_request(kind, request_id, body)
         return future
 
-    def send_write(self, write_id: int, body: bytes) -> None:
+    def send_write(self, write_id: int, body: bytes, kind: int = wire.WRITE) -> None:
         """Send a write request. The response is passed to the ``on_written`` callback."""
         if self.is_open:
             self._write_ids.add(write_id)
-            self._send_request(wire.WRITE, write_id, body)
+            self._send_request(kind, write_id, body)
 
     def _send_request(self, kind: int, frame_id: int, body: bytes) -> None:
         self.send_frame(kind, frame_id, body)

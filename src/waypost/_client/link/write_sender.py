@@ -5,18 +5,22 @@ after a temporary error, and on the next connection after a disconnect. Retries 
 or a permanent error arrives, when all callers have stopped waiting, or when the batch is so old
 that the registry might no longer recognize it as a duplicate.
 
+Writes of keys have frames of their own, because the node refuses other commands as a whole frame.
+
 Nothing is sent before ``open``, because a write that refers to a session must follow the request
 that attaches the session.
 """
 
 import asyncio
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Final
 
 import msgspec
 
 from waypost._base.protocol.native import provider_wire, wire
 from waypost._base.protocol.native.commands import ClientCommand, Outcome, cost_of
+from waypost._base.protocol.native.keys import KeyWrite
 from waypost._base.protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
@@ -47,10 +51,13 @@ class _QueuedCommand[T](msgspec.Struct, frozen=True):
     body: bytes
     tag: T
     cost: int
+    kind: int
+
+    __repr__ = repr_without("body")
 
 
 class WriteBatch[T](msgspec.Struct, eq=False):
-    """A group of commands that are sent in one WRITE frame with a fixed id.
+    """A group of commands that are sent in one frame with a fixed id.
 
     If the response is lost, the batch is resent unchanged with the same id, possibly on another
     connection. The registry applies it once and replays the original response.
@@ -60,6 +67,7 @@ class WriteBatch[T](msgspec.Struct, eq=False):
     id: int
     body: bytes
     tags: list[T]
+    kind: int = wire.WRITE  # The kind of the frame.
 
     # Whether an earlier attempt has ended without a definite response. That happens if the attempt
     # times out or the sender stops. The current attempt is not included, even if it still awaits
@@ -108,9 +116,9 @@ class WriteWindow[T]:
             tags += batch.tags
         return tags + [command.tag for command in self._waiting]
 
-    def put(self, command: bytes, tag: T, cost: int = 1) -> None:
-        """Queue an encoded command, with the result of ``cost_of`` for it."""
-        self._waiting.append(_QueuedCommand(command, tag, cost))
+    def put(self, command: bytes, tag: T, cost: int = 1, kind: int = wire.WRITE) -> None:
+        """Queue an encoded command, with the result of ``cost_of`` and the kind of its frame."""
+        self._waiting.append(_QueuedCommand(command, tag, cost, kind))
 
     def find(self, batch_id: int) -> WriteBatch[T] | None:
         return self._in_flight.get(batch_id)
@@ -119,13 +127,14 @@ class WriteWindow[T]:
         """Pack queued commands into batches, as far as the window allows, and return them."""
         taken: list[WriteBatch[T]] = []
         waiting = self._waiting
+        waiting.sort(key=attrgetter("kind"))  # This keeps the order within each kind.
         start = 0
         while start < len(waiting) and self._has_room():
             end = _end_of_batch(waiting, start)
             commands = waiting[start:end]
             body = wire.encode([msgspec.Raw(command.body) for command in commands])
             tags = [command.tag for command in commands]
-            batch = WriteBatch(self._made, self._next_id(), body, tags)
+            batch = WriteBatch(self._made, self._next_id(), body, tags, commands[0].kind)
 
             self._made += 1
             self._in_flight[batch.id] = batch
@@ -160,7 +169,7 @@ def _end_of_batch[T](waiting: list[_QueuedCommand[T]], start: int) -> int:
         size += len(waiting[end].body)
         cost += waiting[end].cost
         is_too_large = size > REQUEST_BYTES_MAX or cost > COMMANDS_PER_WRITE_MAX
-        if is_too_large and end > start:
+        if (is_too_large and end > start) or waiting[end].kind != waiting[start].kind:
             return end
     return len(waiting)
 
@@ -201,24 +210,28 @@ class WriteSender:
 
     # Submitting commands
 
-    def enqueue(self, command: ClientCommand) -> asyncio.Future[Written]:
+    def enqueue(self, command: ClientCommand | KeyWrite) -> asyncio.Future[Written]:
         """Queue a command for the next batch, and return a future for its outcome."""
         future: asyncio.Future[Written] = self._loop.create_future()
-        self._window.put(wire.encode(command), future, cost_of(command))
+        if isinstance(command, KeyWrite):
+            self._window.put(wire.encode(command), future, kind=wire.WRITE_KEYS)
+        else:
+            self._window.put(wire.encode(command), future, cost_of(command))
         self._flush_soon()
         return future
 
-    async def write(self, command: ClientCommand, timeout_s: float) -> Written:
+    async def write(self, command: ClientCommand | KeyWrite, timeout_s: float) -> Written:
         """Send a command and return its outcome.
 
         If ``TimedOut`` is raised, the registry may still apply the command later.
         """
         deadline = self._loop.time() + timeout_s
-        try:
-            async with asyncio.timeout_at(deadline):
-                await self._channel.connected()
-        except TimeoutError:
-            raise self._channel.unavailable() from None
+        if self._channel.connection is None:
+            try:
+                async with asyncio.timeout_at(deadline):
+                    await self._channel.connected()
+            except TimeoutError:
+                raise self._channel.unavailable() from None
 
         future = self.enqueue(command)
         try:
@@ -286,7 +299,7 @@ class WriteSender:
 
     def _send_batch(self, batch: _Batch) -> None:
         assert self._connection is not None
-        self._connection.send_write(batch.id, batch.body)
+        self._connection.send_write(batch.id, batch.body, batch.kind)
 
     # Receiving
 

@@ -148,6 +148,12 @@ STANDING: Final = 101
 # is a `PIECE` with the `LockState`.
 LOCK: Final = 103
 
+# Reads keys. The body is a `KeyRead` (see `keys`), and the response is a `PIECE` with the keys.
+READ_KEYS: Final = 104
+
+# Sets or deletes keys. The body is a list of `KeyWrite`. In all else, it is like `WRITE`.
+WRITE_KEYS: Final = 105
+
 # Frames sent by either side
 PING: Final = 16
 PONG: Final = 17

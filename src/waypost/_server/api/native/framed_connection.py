@@ -283,13 +283,17 @@ class FramedConnection(asyncio.Protocol, ABC):
             if self.is_slow:
                 self._count_unread()
 
-    def fault(self, frame_id: int, error: WaypostError) -> None:
-        """Send an error for a request, or for the whole connection if ``frame_id`` is 0."""
+    def note_error(self, error: WaypostError) -> None:
+        """Add an error to the access log if it concerns the client's permissions."""
         if isinstance(error, Denied):
             operation = error.operation if isinstance(error, OperationDenied) else error.message
             self.client_info.note("denied", operation)
         elif isinstance(error, Unauthenticated):
             self.client_info.note_refusal(error)
+
+    def fault(self, frame_id: int, error: WaypostError) -> None:
+        """Send an error for a request, or for the whole connection if ``frame_id`` is 0."""
+        self.note_error(error)
 
         # For an authentication error, the fault's ``field`` carries the cluster id instead.
         field = error.cluster if isinstance(error, Unauthenticated) else getattr(error, "field", "")

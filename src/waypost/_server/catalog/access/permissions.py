@@ -10,6 +10,7 @@ An alias check mirrors the health of another instance, so it needs the right to 
 """
 
 import re
+import shlex
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final, get_args
@@ -416,7 +417,8 @@ def denied(identity: Identity, what: str, option: str = "") -> OperationDenied:
         if option:
             fix += f", with {option}"
     elif option:
-        fix = f"with 'waypost allow {identity.name} --add {option}'"
+        quote = '"' if "'" in option else "'"
+        fix = f"with {quote}waypost allow {identity.name} --add {option}{quote}"
     else:
         fix = f"with 'waypost allow {identity.name} --add' and the option for that permission"
     problem = f"The identity {identity.name!r} lacks permission to {what}."
@@ -439,8 +441,35 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
     return OperationDenied(what, f"{error.message} To also permit calls, use --calls {argument}.")
 
 
+def denied_read(identity: Identity, read: ReadKey) -> OperationDenied:
+    """Build the error for a forbidden read of a key, or of all keys under a prefix."""
+    what = f"read the {'keys under' if read.is_prefix else 'key'} {quoted_key(read.key)}"
+    return denied(identity, what, _key_option(identity, "--keys-read", read))
+
+
+def _key_option(identity: Identity, option: str, operation: ReadKey | PutKey | DropKey) -> str:
+    """Return the option that grants exactly the keys of an operation, or "" if none is safe."""
+    namespace, _, name = operation.key.partition("/")
+    if namespace != identity.grants.namespace:
+        return ""  # Only a grant for all namespaces would do, which is rarely what an admin wants.
+
+    # The client chooses the name, which must not become a wildcard or code in an admin's shell.
+    is_plain = re.fullmatch(r"(\w[\w./:@=+,-]*)?", name) and len(name) <= _SHOWN_NAME_MAX
+    if not is_plain:
+        return f"{option} PREFIX"
+
+    is_prefix = not isinstance(operation, PutKey) and operation.is_prefix
+    pattern = f"{name}*" if is_prefix and not name.endswith("/") else name
+    return f"{option} {shlex.quote(pattern)}"
+
+
 def denied_command(identity: Identity, command: Command) -> OperationDenied:
     what = what_it_does(command)
+    if isinstance(command, PutKey | DropKey) and not _covers_key(
+        identity, identity.grants.keys, command
+    ):
+        return denied(identity, what, _key_option(identity, "--keys", command))
+
     grants = identity.grants
     # The pattern "*" covers one namespace. Say so if a grant for all of them would be enough.
     wider = replace(grants, operate=(EVERYTHING,))

@@ -5,14 +5,19 @@ In-flight writes can exceed the limit, but only by the amount that admission con
 """
 
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from itertools import chain
 from typing import Final, assert_never
 
 import msgspec
 
 from waypost._base.protocol.access.identities import ANY_NAMESPACE, Identity, key_patterns
-from waypost._base.protocol.access.key_names import full_key, quoted_key, short_key
+from waypost._base.protocol.access.key_names import (
+    full_key,
+    quoted_key,
+    short_key,
+    validate_key_name,
+)
 from waypost._base.protocol.check_validation import (
     validate_check,
     validate_check_id,
@@ -34,10 +39,14 @@ from waypost._base.protocol.native.commands import (
     ReadKey,
     Transact,
 )
-from waypost._server.catalog.access.permissions import may
+from waypost._base.protocol.native.keys import validate_value
+from waypost._base.protocol.versioned import require_version
+from waypost._base.protocol.versions import V4
+from waypost._server.catalog.access.permissions import denied_read, may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
+from waypost._server.registry.auth.needs import READ_KEYS
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     Principal,
@@ -50,7 +59,7 @@ from waypost._server.registry.views.filtered_catalog import readable_chunks
 from waypost._server.registry.writes.errors import unwrap
 from waypost._server.runtime.chunking import cooperatively, pause
 from waypost._server.tenants import describe, fair_room, tenant_of
-from waypost.errors import Invalid, Rejected
+from waypost.errors import Invalid, Rejected, WaypostError
 from waypost.model import Revision, validate_instance
 from waypost.model._limits import (
     EVENT_TEXT_CHARS_MAX,
@@ -58,7 +67,6 @@ from waypost.model._limits import (
     OPERATIONS_MAX,
     PAYLOAD_BYTES_MAX,
     TREE_KEYS_MAX,
-    VALUE_BYTES_MAX,
 )
 
 # The maximum number of commands in one write of a large deletion. This many keys of the maximum
@@ -107,6 +115,40 @@ class KeyOperations:
             self._note(principal, "read-key", prefix)
         else:
             self._note(principal, "denied", f"read the keys under {quoted_key(prefix)}")
+
+    def admit_read(self, key: str, *, is_prefix: bool) -> None:
+        """Authorize and log a native client's read or watch.
+
+        The grants must cover a whole prefix. Otherwise, a hidden key would pass for a missing one.
+        """
+        self._require_native_keys()
+        principal = PRINCIPAL.get()
+        require_read(principal, ReadKey(key, is_prefix))
+        self._note(principal, "read-key", key)
+
+    def admit_writes(self, commands: Sequence[PutKey | DropKey]) -> dict[int, WaypostError]:
+        """Check a native client's unrelated writes, and return the refusals by position."""
+        self._require_native_keys()
+        errors = dict[int, WaypostError]()
+        total_growth = 0
+        for position, command in enumerate(commands):
+            try:
+                validate_key_name(command.key)
+                require(command)
+                if isinstance(command, PutKey):
+                    validate_value(command.value)
+                    if (growth := self._growth_of(command)) > 0:
+                        self._require_room(total_growth + growth)
+                        total_growth += growth
+            except WaypostError as error:
+                errors[position] = error
+        return errors
+
+    def _require_native_keys(self) -> None:
+        """Raise ``Rejected`` while a client could fail over to a node without native keys."""
+        version = self._node.catalog.version
+        if version < V4:
+            require_version(DropKey("", is_value_only=True), version)
 
     def _note(self, principal: Principal | None, what: str, about: str) -> None:
         trail = self._node.audit_trail
@@ -183,7 +225,7 @@ class KeyOperations:
         if all(is_read(operation) for operation in operations):
             return self._node.catalog.revision, rehearse(self._node.catalog, operations)
 
-        self._require_room(puts)
+        self._require_room(sum(map(self._growth_of, puts)))
         done = await self._registry.write([Transact(operations)])
         (outcome,) = done.outcomes
         if isinstance(outcome, bytes):
@@ -239,16 +281,11 @@ class KeyOperations:
     def _admit_put(self, command: PutKey) -> None:
         """Check a write's size and permission, and charge a new lock to the principal."""
         _validate_key(command.key)
-        if len(command.value) > VALUE_BYTES_MAX:
-            raise Invalid(
-                f"The value has {len(command.value)} bytes, but the limit is {VALUE_BYTES_MAX}. "
-                "Split it across several keys.",
-                field="value",
-            )
+        validate_value(command.value)
 
-        # Check write access first. ``_require_room`` reads the key, and would be denied for that.
+        # Check write access first, because ``Full`` can reveal the size of the key's value.
         require(command)
-        self._require_room([command])
+        self._require_room(self._growth_of(command))
 
         principal = PRINCIPAL.get()
         if command.acquire and principal is not None and principal.usage is not None:
@@ -256,20 +293,17 @@ class KeyOperations:
             if pair is None or not pair.holder:  # The key is not locked yet.
                 principal.usage.take_lock(len(command.key.encode()) + PAIR_BYTES)
 
-    def _require_room(self, puts: Iterable[PutKey]) -> None:
-        """Raise ``Full`` if the writes would exceed the store's limit or a tenant's share of it."""
+    def _growth_of(self, put: PutKey) -> int:
+        """Return the bytes that a write adds to the store, which may be negative."""
+        before = self._node.catalog.keys.find(put.key)
+        if before is None:
+            return len(put.key.encode()) + len(put.value) + PAIR_BYTES
+        return len(put.value) - len(before.value)
+
+    def _require_room(self, growth: int) -> None:
+        """Raise ``Full`` if more bytes would exceed the store's limit or a tenant's share of it."""
         limit = self._node.settings.keys_bytes_max
-        keys = self._registry.visible().catalog.keys
         size = self._node.catalog.keys.size
-        growth = 0
-
-        for put in puts:
-            before = keys.find(put.key)
-            if before is None:
-                growth += len(put.key.encode()) + len(put.value) + PAIR_BYTES
-            else:
-                growth += len(put.value) - len(before.value)
-
         if growth > 0 and size + growth > limit:
             raise Full(
                 f"The key-value store is full ({size >> 10} of {limit >> 10} KiB used). Delete "
@@ -286,6 +320,15 @@ class KeyOperations:
                     f"share of the {limit >> 10} KiB of the key-value store. Delete some keys, or "
                     "restart every node with a larger --keys-max."
                 )
+
+
+def require_read(principal: Principal | None, read: ReadKey) -> None:
+    """Raise ``Denied`` unless a principal may read a key, or every key under a prefix."""
+    if principal is not None and principal.is_limited:
+        if not may(principal.identity, read):
+            raise denied_read(principal.identity, read)
+        if read.is_prefix:
+            principal.needs.add(READ_KEYS, read.key)
 
 
 def _may_read_some(identity: Identity, prefix: str) -> bool:

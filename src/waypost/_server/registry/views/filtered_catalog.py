@@ -25,7 +25,6 @@ from itertools import chain
 from msgspec import structs
 
 from waypost._base.protocol.access.identities import Identity, key_patterns
-from waypost._base.protocol.access.key_names import quoted_key
 from waypost._base.protocol.calls.call_settings import CallSettings
 from waypost._base.protocol.health_checks import (
     CheckState,
@@ -44,7 +43,7 @@ from waypost._base.protocol.native.commands import (
 )
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.catalog.access.grants import may_request, may_see_namespace, may_view
-from waypost._server.catalog.access.permissions import denied, denied_lookup, may
+from waypost._server.catalog.access.permissions import denied_lookup, denied_read, may
 from waypost._server.catalog.rows import Row
 from waypost._server.catalog.tables.checks import States
 from waypost._server.catalog.tables.events import EventLog
@@ -226,7 +225,7 @@ class FilteredKeys:
 
     def find(self, key: str) -> Pair | None:
         if not may(self._identity, ReadKey(key)):
-            raise denied(self._identity, f"read the key {quoted_key(key)}")
+            raise denied_read(self._identity, ReadKey(key))
         self._needs.add(READ_KEY, key)
         return self._whole.find(key)
 

@@ -1,0 +1,94 @@
+"""Read and write the keys of one client."""
+
+import asyncio
+
+from waypost._base.protocol.access.key_names import full_key
+from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.commands import Refused
+from waypost._base.protocol.native.keys import Key, KeyRead, KeyWrite, decode_keys, validate_value
+from waypost._client.consumer.consumer_core import ConsumerCore
+from waypost._client.keys.names import require_keys, validate_name
+from waypost._client.link.connection import error_of
+from waypost._client.link.request_sender import RequestSender
+from waypost._client.link.write_sender import WriteSender
+from waypost.errors import Invalid, KeyChanged, Unavailable
+from waypost.model import Revision
+from waypost.model._limits import NUMBER_MAX
+
+
+class KeyStore:
+    """The keys in a client's default namespace. Its coroutines run on the client loop."""
+
+    def __init__(self, core: ConsumerCore, requests: RequestSender, writes: WriteSender) -> None:
+        self._core = core
+        self._requests = requests
+        self._writes = writes
+
+    async def read(self, name: str, *, is_prefix: bool) -> tuple[Key, ...]:
+        validate_name(name, is_prefix=is_prefix)
+        request = KeyRead(await self._full_name(name), is_prefix)
+        return decode_keys(await self._requests.send(wire.READ_KEYS, lambda: request))
+
+    async def write(self, name: str, value: bytes | None, revision: Revision | None) -> None:
+        """Set a key, or delete it if ``value`` is None."""
+        validate_name(name)
+        write = KeyWrite(await self._full_name(name), value, _condition(revision))
+        written = await self._writes.write(write, self._core.timeout_s)
+
+        outcome = written.outcome
+        if isinstance(outcome, Refused):
+            raise error_of(wire.Fault(outcome.code, outcome.message))
+        if not outcome:
+            raise _not_written(name, revision)
+
+    async def _full_name(self, name: str) -> str:
+        """Wait for a connection, which decides the namespace, and return a key's full name."""
+        self._requests.check_open()
+        channel = self._core.channel
+        connection = channel.connection
+        if connection is None:
+            try:
+                async with asyncio.timeout(self._core.timeout_s):
+                    connection = await channel.connected()
+            except TimeoutError:
+                raise channel.unavailable() from None
+
+        require_keys(connection)
+        return full_key(name, self._core.namespace.name)
+
+
+def encode_value(value: object) -> bytes:
+    """Return the bytes of a program's value, or raise ``Invalid`` without showing the value."""
+    if isinstance(value, str):
+        encoded = value.encode(errors="replace")
+        if not value.isascii() and encoded.decode() != value:
+            raise Invalid("The value is not valid Unicode. Pass it as bytes.", field="value")
+    elif isinstance(value, bytes):
+        encoded = bytes(value)
+    else:
+        raise Invalid(
+            f"The value must be a string or bytes, not {type(value).__name__}. Convert it, for "
+            "example with str() or json.dumps().",
+            field="value",
+        )
+    validate_value(encoded)
+    return encoded
+
+
+def _condition(revision: object) -> int:
+    if revision is None:
+        return -1
+    if type(revision) is not int or not 0 <= revision <= NUMBER_MAX:
+        raise Invalid(
+            "The revision is invalid. Pass the revision of a key, or 0 for a key that must not "
+            "exist.",
+            field="revision",
+        )
+    return revision
+
+
+def _not_written(name: str, revision: Revision | None) -> KeyChanged | Unavailable:
+    if revision is None:  # The write was repeated, and the response with the refusal was lost.
+        return Unavailable(f"The registry did not write the key {name!r}. Try again.")
+    problem = f"no longer has revision {revision}" if revision else "already exists"
+    return KeyChanged(f"The key {name!r} {problem}. Read it again, and pass its new revision.")
