@@ -84,6 +84,7 @@ _MORE_COMMANDS: Final = {
         "diff": Command("apply:diff", "Show what 'apply' would change."),
         "apply": Command("apply:apply", "Apply a configuration from TOML files."),
         "export": Command("apply:export", "Print the configuration as TOML."),
+        "key": Command("key:key", "Read, write and watch shared settings."),
         "lock": Command("lock:lock", "Run a command on one machine at a time."),
     },
     "Access": {
@@ -112,7 +113,10 @@ _MORE_COMMANDS: Final = {
 
 # These commands use a small part of the client and its libraries, so all their imports are lazy.
 # A command that forks or keeps running must not do that, because an upgrade may replace its files.
-_QUERIES: Final = frozenset({"describe", "history", "list", "ps", "resolve", "status", "whoami"})
+_QUERIES: Final = frozenset({
+    "describe", "history", "list", "ps", "resolve", "status", "whoami",
+    "key delete", "key get", "key list", "key put",
+})  # fmt: skip
 _REMEDIES: Final = {
     errno.ENOENT: "Create the directory first, or use another path.",
     errno.ENOTDIR: "Part of the path is a file. Use a path inside a directory.",
@@ -241,14 +245,18 @@ def _print_version(context: click.Context, _: click.Parameter, is_given: bool) -
     callback=_print_version,
     help="Show the version and exit.",
 )
-@click.pass_context
-def commands(context: click.Context) -> None:
+def commands() -> None:
     """Waypost is a service registry. You can start with any of its three parts."""
     # Click calls this function after it has imported the subcommand. A query imports until it ends.
-    if context.invoked_subcommand not in _QUERIES and not gc.isenabled():
+    if not _is_query() and not gc.isenabled():
         gc.freeze()  # Exclude the imported objects from collections.
         gc.enable()
     warn_of_misspelled_variables()
+
+
+def _is_query() -> bool:
+    words = sys.argv[1:3]
+    return not _QUERIES.isdisjoint([*words[:1], " ".join(words)])
 
 
 def main(command: click.Command = commands, name: str = "waypost") -> int:
@@ -271,7 +279,7 @@ def main(command: click.Command = commands, name: str = "waypost") -> int:
         # delay it. `commands` enables them again.
         gc.disable()
         is_completion = bool(os.environ.get("_WAYPOST_COMPLETE"))  # It needs only the options.
-        if is_completion or not _QUERIES.isdisjoint(sys.argv[1:2]):
+        if is_completion or _is_query():
             sys.set_lazy_imports("all")
     code = run(command, name)
 

@@ -51,6 +51,8 @@ exec: --ssh --as-machine
 diff: --prune --anyway --take-over
 apply: --prune --anyway --take-over
 lock: --wait --ttl
+key put: --revision
+key delete: --revision
 ui: --port
 allow: --deploy --calls --no-register --add --anyway --namespace
     --register --resolve --operate --keys --keys-read --agent --nomad --viewer --admin

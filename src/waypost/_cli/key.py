@@ -1,0 +1,164 @@
+"""The ``waypost key`` commands. Values may be secrets, so only ``get`` and ``watch`` show them."""
+
+import os
+import sys
+from base64 import b64encode
+from typing import Final
+
+import click
+
+import waypost
+from waypost._base.protocol.access.key_names import full_key, quoted_key
+from waypost._cli import exits, output
+from waypost._cli.client_commands import client_command, report_failure
+from waypost._cli.options import is_json_chosen
+from waypost._client.registry import core_of
+from waypost.errors import Rejected
+from waypost.model._limits import NUMBER_MAX, VALUE_BYTES_MAX
+
+_revision_option: Final = click.option(
+    "--revision",
+    type=click.IntRange(0, NUMBER_MAX),
+    metavar="N",
+    help="Change the key only if it has this revision, which 'waypost key list' shows. 0 stands "
+    "for a key that does not exist.",
+)
+
+
+class _UnknownKey(Rejected):
+    code = "unknown_key"
+
+
+@click.group()
+def key() -> None:
+    """Read, write and watch the keys that programs share.
+
+    A name is relative to the default namespace, which --namespace replaces.
+    """
+
+
+@key.command(short_help="Print the value of a key.")
+@click.argument("name")
+@client_command("get the key {name!r}")
+async def get(registry: waypost.Registry, name: str) -> int:
+    """Print the value of the key NAME unchanged, also in a pipe.
+
+    Only a terminal gets a final newline. With --json, the output also has the key's revision.
+
+    \b
+    Exit codes: 0 success, 1 no such key, 3 registry unavailable, 4 refused.
+    """
+    found = await registry.key(name)
+    if found is None:
+        return _report_missing(registry, "get", name)
+
+    if is_json_chosen():
+        output.print_json(_view(found))
+    else:
+        needs_newline = sys.stdout.isatty() and not found.value.endswith(b"\n")
+        click.echo(found.value, nl=needs_newline)
+    return exits.OK
+
+
+class _PutCommand(click.Command):
+    """Turns VALUE into bytes, and replaces those errors of click that would quote a part of it."""
+
+    allow_extra_args = True
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            extra = super().parse_args(ctx, args)
+        except click.NoSuchOption:
+            ctx.fail(
+                "An option is unknown. If the value starts with '-', put -- before the name, as "
+                "in 'waypost key put -- shop/offset -5'."
+            )
+
+        if ctx.resilient_parsing:  # The shell only asks for completions.
+            return extra
+        if extra:
+            ctx.fail("The value has several words. Put it in quotes.")
+
+        text = ctx.params["value"]
+        ctx.params["value"] = _read_input(ctx) if text == "-" else os.fsencode(text)
+        return extra
+
+
+def _read_input(context: click.Context) -> bytes:
+    value = sys.stdin.buffer.read(VALUE_BYTES_MAX + 1)
+    if len(value) > VALUE_BYTES_MAX:
+        context.fail(
+            f"The input exceeds the limit of {VALUE_BYTES_MAX} bytes for a value. Split it across "
+            "several keys."
+        )
+    return value
+
+
+@key.command(cls=_PutCommand, short_help="Set the value of a key.")
+@click.argument("name")
+@click.argument("value")
+@_revision_option
+@client_command("set the key {name!r}")
+async def put(registry: waypost.Registry, name: str, value: bytes, revision: int | None) -> None:
+    """Set the key NAME to VALUE, or to the unchanged standard input if VALUE is '-'.
+
+    \b
+        waypost key put shop/limit 20
+        waypost key put shop/password - < password.txt
+        waypost key put -- shop/offset -5
+
+    \b
+    Exit codes: 0 success, 3 registry unavailable, 4 refused or another revision.
+    """
+    await registry.put_key(name, value, revision=revision)
+
+    size = output.count_text(len(value), "byte")
+    output.print_result(
+        {"name": name, "bytes": len(value)}, f"Set the key {_quoted(registry, name)} ({size})."
+    )
+
+
+@key.command(short_help="Delete a key.")
+@click.argument("name")
+@_revision_option
+@client_command("delete the key {name!r}")
+async def delete(registry: waypost.Registry, name: str, revision: int | None) -> int:
+    """Delete the key NAME. A lock of the same name stays with its holder.
+
+    \b
+    Exit codes: 0 success, 1 no such key, 3 registry unavailable, 4 refused or another revision.
+    """
+    if await registry.key(name) is None:
+        return _report_missing(registry, "delete", name)
+
+    await registry.delete_key(name, revision=revision)
+    output.print_result(
+        {"name": name, "deleted": True}, f"Deleted the key {_quoted(registry, name)}."
+    )
+    return exits.OK
+
+
+def _view(found: waypost.Key) -> dict[str, object]:
+    """Return a key for JSON. As in the HTTP API, a value that is not UTF-8 is in ``base64``."""
+    text = _text_of(found)
+    encoded = b64encode(found.value).decode() if text is None else None
+    return {"name": found.name, "value": text, "base64": encoded, "revision": found.revision}
+
+
+def _text_of(found: waypost.Key) -> str | None:
+    try:
+        return found.value.decode()
+    except UnicodeDecodeError:
+        return None
+
+
+def _report_missing(registry: waypost.Registry, verb: str, name: str) -> int:
+    error = _UnknownKey("It does not exist, or is only a lock. See 'waypost key list'.")
+    server = click.get_current_context().params["server"]
+    report_failure(error, f"{verb} the key {_quoted(registry, name)}", server)
+    return exits.UNKNOWN
+
+
+def _quoted(registry: waypost.Registry, name: str) -> str:
+    """Quote a name with its namespace. The client must have connected."""
+    return quoted_key(full_key(name, core_of(registry).namespace.name))
