@@ -1,14 +1,33 @@
 """The arguments of the ``waypost lock`` command."""
 
+from collections.abc import Sequence
+
 import click
 
+from waypost._apps.run.locked import run_locked
 from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._cli.options import duration, namespace_option, server_option
 
 
-@click.command()
+class _LockCommand(click.Command):
+    """Parses only the arguments before ``--``, and passes the rest unchanged as ``command``."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        end = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(ctx, args[:end])
+        command = ctx.params["command"] = args[end + 1 :]
+
+        has_command = bool(command) and command[0] != ""
+        if (rest or not has_command) and not ctx.resilient_parsing:
+            ctx.fail("Put the command after --, as in 'waypost lock shop/report -- ./report'.")
+        return rest
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
+        return [*super().collect_usage_pieces(ctx), "-- COMMAND..."]
+
+
+@click.command(cls=_LockCommand, context_settings={"allow_extra_args": True})
 @click.argument("name")
-@click.argument("command", nargs=-1, required=True)
 @click.option(
     "--wait",
     type=duration,
@@ -25,6 +44,23 @@ from waypost._cli.options import duration, namespace_option, server_option
 )
 @namespace_option
 @server_option
-def lock(**_: object) -> int:
-    """Wait for the lock NAME, and hold it while COMMAND runs."""
-    raise click.UsageError("This command cannot run a program yet.")
+def lock(
+    name: str,
+    command: Sequence[str],
+    wait: float | None,
+    ttl: float,
+    server: str,
+    namespace: str | None,
+) -> int:
+    """Wait for the lock NAME, and hold it while COMMAND runs.
+
+    COMMAND gets the fencing token in $WAYPOST_LOCK_TOKEN. If the lock is lost, COMMAND gets
+    SIGTERM. After a sixth of --ttl, it is killed with all of its child processes, so it has ended
+    before the next holder can start.
+
+    \b
+    Exit codes: that of COMMAND, or 126 or 127 if it cannot be run.
+    The code is 75 if the lock is still busy after --wait, and 76 if it is lost.
+    If signal N kills COMMAND, it also ends this command.
+    """
+    return run_locked(command, name, ttl_s=ttl, wait_s=wait, server=server, namespace=namespace)

@@ -17,7 +17,8 @@ its start to its end:
 5. For a worker or a job, ``runs`` reports the start and the end of each run.
 
 ``waypost register`` uses only ``provider``, for a fixed address. ``one_off`` runs a command of
-``waypost exec`` after step 2, in place of the program.
+``waypost exec`` after step 2, in place of the program. ``locked`` runs the command of
+``waypost lock``, whose supervisor waits for the lock and then enforces its ``deadlines``.
 
 Any time that passes before the program starts prolongs every restart, so the modules of the later
 steps are imported after the fork. They must not wait for a rare event such as the drain, because an

@@ -10,11 +10,12 @@ import contextlib
 import os
 import signal
 import socket
+import sys
 from collections.abc import Awaitable, Callable, Container, Mapping
 from pathlib import Path
 from typing import Final, Protocol
 
-from waypost._apps.run.supervisor import adopt_orphans, kill_children
+from waypost._apps.run.supervisor import adopt_orphans, die_of, kill_children
 from waypost._base.os import signals
 from waypost._base.os.executables import fault_of
 from waypost._base.os.systemd import notify_systemd
@@ -137,8 +138,10 @@ class _SupervisedProgram:
 
     def send(self, number: int) -> None:
         """Send a signal to the program's main process, but not to its worker processes."""
+        # If the supervisor has just exited, the writer would fail and discard its unread report.
         if not self._writer.is_closing():
-            self._writer.write(bytes([number]))
+            with contextlib.suppress(OSError):
+                os.write(self._writer.get_extra_info("socket").fileno(), bytes([number]))
 
     def pass_signals_on(self, but: Container[int]) -> None:
         loop = asyncio.get_running_loop()
@@ -195,8 +198,11 @@ class _SupervisedProgram:
 
     async def _follow(self) -> int:
         """Return the program's status, after waiting for any descendants that take its place."""
-        line = await self._reader.readline()
-        if not line:  # End of file means that the supervisor was killed.
+        try:
+            line = await self._reader.readline()
+        except ConnectionError:
+            line = b""
+        if not line:  # The supervisor was killed.
             kill_children()
             return -signal.SIGKILL
 
@@ -238,11 +244,10 @@ async def follow_program(
 
     reader, writer = await asyncio.open_connection(sock=supervisor)
     first_line = await reader.readline()  # The line is "started" or "failed ERRNO".
-    event, *numbers = first_line.split()
-    if event == b"failed":
+    if first_line.startswith(b"failed"):
         _ignore_supervisor()
         writer.close()
-        errno = int(numbers[0])
+        errno = int(first_line.split()[1])
         raise OSError(errno, os.strerror(errno))
     return _SupervisedProgram(reader, writer, goes_on, descendants_s)
 
@@ -310,6 +315,16 @@ def report_failed_start(
         reason = error.strerror or str(error)
         warn(f"Cannot run {program!r} ({reason.lower()}).")
     return NOT_FOUND if is_missing else NOT_EXECUTABLE
+
+
+def end_like(program: Program) -> int:
+    """Return the exit code of an ended program, or die of the signal that has killed it."""
+    status = program.ended.result()
+    if sys.platform != "win32" and status < 0:
+        # A negative status is the signal that killed the program. End with the same signal, because
+        # shells and systemd treat a signal differently from an exit code.
+        die_of(-status)
+    return program.exit_code
 
 
 def shell_exit_code(status: int) -> int:

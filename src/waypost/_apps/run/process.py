@@ -37,7 +37,7 @@ from waypost._apps.run.launch import (
     variables_from_file,
     variables_from_options,
 )
-from waypost._apps.run.supervisor import check_in_child, die_of, fork_supervisor
+from waypost._apps.run.supervisor import check_in_child, fork_supervisor
 from waypost._client.lifecycle import channel
 from waypost._client.lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
 from waypost._client.lifecycle.sockets import open_ready_port
@@ -52,6 +52,7 @@ lazy from waypost._apps.run.child import (
     DESCENDANTS_S,
     Program,
     Start,
+    end_like,
     follow_program,
     follow_unregistered,
     report_failed_start,
@@ -337,10 +338,4 @@ def _end_like_program(outcome: _Outcome, launch: Launch) -> int:
         return report_failed_start(launch.command[0], outcome, launch.env, launch.directory)
     if isinstance(outcome, int):
         return outcome
-
-    status = outcome.ended.result()
-    if sys.platform != "win32" and status < 0:
-        # A negative status is the signal that killed the program. End with the same signal, because
-        # shells and systemd treat a signal differently from an exit code.
-        die_of(-status)
-    return outcome.exit_code
+    return end_like(outcome)

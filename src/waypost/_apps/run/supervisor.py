@@ -13,12 +13,15 @@ program's process group.
 Under systemd, the output is a socket to the journal, which Linux cannot open as /dev/stdout or
 /dev/stderr. The program therefore gets a pipe, which the supervisor copies to that socket.
 
+Under a lock, the supervisor also enforces the ``deadlines`` of that lock.
+
 The wrapper sends single bytes, each of which is a signal to forward.
 The supervisor sends lines: either ``failed ERRNO``, or ``started`` and later ``ended STATUS LEFT``,
 where LEFT is 1 if descendants are still running. It closes the socket when all of them have exited.
 """
 
 import contextlib
+import errno
 import os
 import signal
 import socket
@@ -32,6 +35,9 @@ lazy import resource
 
 from waypost._base.os import signals, supervision
 from waypost._base.os.supervision import Supervision, children, send_signal
+lazy from waypost._apps.run.deadlines import Deadlines, TimedSupervision
+
+TOKEN_VARIABLE: Final = "WAYPOST_LOCK_TOKEN"
 
 # The options of prctl(2).
 _SET_DEATH_SIGNAL: Final = 1
@@ -51,12 +57,13 @@ def fork_supervisor(
     env: Mapping[str, str],
     directory: Path | None,
     unused: Iterable[socket.socket],
+    deadlines: Deadlines | None = None,
 ) -> socket.socket:
     """Fork a supervisor that starts the program, and return a socket connected to the supervisor.
 
     Call this function while the process has only one thread. It returns with all signals blocked,
     and the caller must unblock them once it has handlers that forward them. The supervisor closes
-    the ``unused`` sockets.
+    the ``unused`` sockets. With ``deadlines``, it starts the program once the first one arrives.
     """
     ours, theirs = socket.socketpair()
 
@@ -67,7 +74,7 @@ def fork_supervisor(
     if os.fork() == 0:
         for sock in (ours, *unused):
             sock.close()
-        _supervise(theirs, partial(_start, command, env, directory, mask))
+        _supervise(theirs, partial(_start, command, env, directory, mask), deadlines)
 
     theirs.close()
     return ours
@@ -128,6 +135,7 @@ def die_of(number: int) -> None:
 
     with contextlib.suppress(OSError):  # SIGKILL has no handler.
         signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {number})
     os.kill(os.getpid(), number)
 
 
@@ -141,28 +149,17 @@ def kill_children() -> None:
                 os.waitpid(pid, 0)
 
 
-def _supervise(wrapper: socket.socket, start: _Start) -> NoReturn:
+def _supervise(wrapper: socket.socket, start: _Start, deadlines: Deadlines | None) -> NoReturn:
     """Run the supervisor in the forked process, then exit without running exit handlers."""
     try:
         adopt_orphans()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # If it is ignored, the exit code is lost.
         own_env = dict(os.environ)
 
-        try:
-            streams = _journal_streams()
-            reader, writer = os.pipe() if streams else (-1, -1)
-            # Both streams share the pipe, as they have shared the socket, to keep the lines' order.
-            program = start(dict.fromkeys(streams, writer))
-        except OSError as error:
-            _report(wrapper, f"failed {error.errno}")
-        else:
-            _report(wrapper, "started")
-            arguments = [wrapper.fileno(), program.pid]
-            if streams:
-                os.close(writer)
-                os.set_inheritable(reader, True)
-                arguments += reader, streams[0]
-
+        if deadlines is not None:
+            _supervise_under_lock(wrapper, start, deadlines)
+            deadlines.report_end()
+        elif arguments := _launch(wrapper, start):
             wrapper.set_inheritable(True)
             _continue_in_small_interpreter(arguments, own_env)
             Supervision(*arguments).run()
@@ -170,6 +167,48 @@ def _supervise(wrapper: socket.socket, start: _Start) -> NoReturn:
         sys.excepthook(type(error), error, error.__traceback__)
     finally:
         os._exit(0)
+
+
+def _supervise_under_lock(wrapper: socket.socket, start: _Start, deadlines: Deadlines) -> None:
+    """Start the program when the wrapper has the lock, and follow it to its end.
+
+    This process keeps its interpreter, because an upgrade may replace the files during the wait.
+    """
+    # Leave the wrapper's group, to which 'timeout' and CI runners send SIGKILL.
+    wrapper_group = os.getpgrp()
+    os.setpgid(0, 0)
+
+    if not deadlines.wait_for_first():
+        return
+
+    os.environ[TOKEN_VARIABLE] = str(deadlines.token)
+    if deadlines.signal_due():
+        _report(wrapper, f"failed {errno.ETIMEDOUT}")
+    elif arguments := _launch(wrapper, start):
+        TimedSupervision(deadlines, wrapper_group, *arguments).run()
+
+
+def _launch(wrapper: socket.socket, start: _Start) -> list[int]:
+    """Start the program, and tell the wrapper. Return the arguments of ``Supervision``, or []."""
+    try:
+        streams = _journal_streams()
+        reader, writer = os.pipe() if streams else (-1, -1)
+        # Both streams share the pipe, as they have shared the socket, to keep the lines' order.
+        program = start(dict.fromkeys(streams, writer))
+    except OSError as error:
+        _report(wrapper, f"failed {error.errno}")
+        return []
+
+    # A collected ``Popen`` would reap a program that has already exited, and lose its exit code.
+    program.returncode = 0
+
+    _report(wrapper, "started")
+    arguments = [wrapper.fileno(), program.pid]
+    if streams:
+        os.close(writer)
+        os.set_inheritable(reader, True)
+        arguments += reader, streams[0]
+    return arguments
 
 
 def _journal_streams() -> list[int]:

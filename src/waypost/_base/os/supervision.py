@@ -4,8 +4,8 @@ This file runs as a script in a new interpreter, which needs a quarter of the me
 one. It must import nothing from Waypost. It also avoids ``contextlib``, ``enum`` and ``typing``.
 
 The wrapper sends signal numbers over a socket, one per byte, and the supervisor reports the
-program's end on that socket. The supervisor is in the wrapper's process group. The program has its
-own group, whose id is the program's process id.
+program's end on that socket. The supervisor is in the wrapper's process group, unless the program
+runs under a lock. The program has its own group, whose id is the program's process id.
 
 On Linux, the supervisor adopts the program's orphaned descendants, so they become its children.
 On other systems, the supervisor reaches them by signaling the program's process group.
@@ -101,6 +101,8 @@ class Supervision:
         self._wrapper = wrapper
         self._program = program
         self._has_wrapper = True
+        self._wrapper_group = os.getpgrp()
+        self._is_stopping = False  # Whether the supervisor itself has sent SIGTERM.
 
         # Whether the program's main process runs. Its descendants may outlive it.
         self._is_running = True
@@ -131,14 +133,25 @@ class Supervision:
                 os.read(wakeup_reader, 4096)
             if self._wrapper in ready:
                 self._read_from_wrapper()
-
-            if self._kill_at is not None and time.monotonic() >= self._kill_at:
-                # Send SIGKILL on every iteration of the loop. Killing a process orphans its
-                # children, which the supervisor then adopts and must kill too.
-                self._signal_remaining(signal.SIGKILL)
+            self._enforce_deadline()
 
         if sys.platform != "linux":
             send_signal(os.killpg, self._program, signal.SIGTERM)
+
+    def _enforce_deadline(self) -> None:
+        # Send SIGKILL on every iteration of the loop. Killing a process orphans its children, which
+        # the supervisor then adopts and must kill too.
+        if self._kill_at is not None and time.monotonic() >= self._kill_at:
+            self._kill()
+
+    def _stop(self) -> None:
+        """Send SIGTERM to the program once, and later to the processes that outlive it."""
+        if not self._is_stopping:
+            self._is_stopping = True
+            self._signal_program(signal.SIGTERM)
+
+    def _kill(self) -> None:
+        self._signal_remaining(signal.SIGKILL)
 
     def _time_left(self) -> float | None:
         """Return the time until ``_kill_at``, or None if no such deadline lies ahead."""
@@ -164,7 +177,7 @@ class Supervision:
 
         if not received:
             self._has_wrapper = False
-            self._signal_program(signal.SIGTERM)
+            self._stop()
             # Also send SIGCONT, because a suspended process cannot handle SIGTERM.
             self._signal_program(signal.SIGCONT)
             self._kill_at = time.monotonic() + END_S_MAX
@@ -176,7 +189,7 @@ class Supervision:
         """
         if number == signal.SIGINT:
             # If the wrapper is in the terminal's foreground, the signal probably comes from Ctrl-C.
-            return self._is_running and self._has_terminal(os.getpgrp())
+            return self._is_running and self._has_terminal(self._wrapper_group)
         return number in (signal.SIGTSTP, signal.SIGCONT)
 
     def _signal_program(self, number: int) -> None:
@@ -214,24 +227,27 @@ class Supervision:
             if os.WIFSTOPPED(wait_status):
                 self._on_suspended(pid, os.WSTOPSIG(wait_status))
             else:
-                self._pass_terminal(pid, os.getpgrp())
+                self._pass_terminal(pid, self._wrapper_group)
                 self._is_running = False
                 status = os.waitstatus_to_exitcode(wait_status)
 
         if status is not None or not are_any_left:
-            # The last lines must precede whatever the wrapper and systemd log about the end.
-            self._output.flush()
+            self._flush_output(are_any_left)
 
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")
-            if not self._has_wrapper:
+            if self._is_stopping:
                 # The program may have been a shell, which does not forward SIGTERM to its children.
                 self._signal_remaining(signal.SIGTERM)
         return are_any_left
 
+    def _flush_output(self, are_any_left: bool) -> None:  # noqa: ARG002  (for the subclass)
+        # The last lines must precede whatever the wrapper and systemd log about the end.
+        self._output.flush()
+
     def _on_suspended(self, program: int, number: int) -> None:
         """Give the program the terminal if it needs it, or suspend the wrapper along with it."""
-        wrapper_group = os.getpgrp()
+        wrapper_group = self._wrapper_group
         # These two signals suspend a process that uses the terminal from the background.
         needs_terminal = number in (signal.SIGTTIN, signal.SIGTTOU) and self._terminal >= 0
         if needs_terminal:
