@@ -12,7 +12,9 @@ from typing import Any
 
 import pytest
 
+from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import WAYPOST, Cli, Process, is_alive
+from tests.support.secured import connection_string_for
 from tests.support.terminal import Terminal
 from tests.support.waiting import TIMEOUT_S, poll_until
 from waypost._client.blocking import BlockingRegistry
@@ -43,6 +45,13 @@ type Start = Callable[..., Process]
 def name(request: pytest.FixtureRequest) -> str:
     """Return a lock name that no other test uses."""
     return f"jobs/{abs(hash(request.node.nodeid))}"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """Return the operator's connection string for a secured node."""
+    with server_in_thread(secured_config(tmp_path_factory.mktemp("data")), http_port=None) as node:
+        yield connection_string_for(node.server)
 
 
 @pytest.fixture(scope="module")
@@ -141,7 +150,7 @@ def test_lock_is_held_until_background_processes_have_ended(
 
 def test_lost_lock_fails_a_command_that_exits_cleanly(cli: Cli, server: str, start: Start) -> None:
     script = 'trap "echo stopped; exit 0" TERM; echo ready; while :; do sleep 0.05; done'
-    process = start(script, server=allow(cli, server, "revoked"))
+    process = start(script, "--ttl", "5", server=allow(cli, server, "revoked"))
     process.read_line()
 
     assert cli.run("revoke", "revoked", "--yes", server=server).code == 0
@@ -211,7 +220,8 @@ def test_command_does_not_start_after_its_deadline(cli: Cli) -> None:
 def test_command_reads_the_terminal_and_survives_ctrl_z(cli: Cli, holder: str, name: str) -> None:
     script = 'read line; echo "got $line"; read line; echo "got $line"'
     lock = *WAYPOST, "lock", name, "--", "sh", "-c", script
-    shell = "bash", "-mc", '"$@"; echo suspended; fg > /dev/null; echo "code $?"', "bash"
+    job = '"$@"; echo suspended; fg > /dev/null; echo "code $?"'
+    shell = "sh", "-c", 'exec bash -mc "$@" 2>&1', "sh", job, "bash"  # Job control uses stderr.
     with Terminal([*shell, *lock], cli.env_for(holder)) as terminal:
         terminal.type("tea\n")
         terminal.wait_for_stdout("got tea")
