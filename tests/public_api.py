@@ -20,7 +20,7 @@ RETURNED_ONLY = {
     *("Connector", "Registry", "PendingRegistration", "Registration", "Service", "ServiceCall"),
     *("Endpoint", "Watch", "BlockingRegistry", "BlockingRegistration", "BlockingService"),
     *("BlockingCall", "BlockingWatch", "TemporaryRegistry", "AsyncTemporaryRegistry", "Clock"),
-    "AsyncClock",
+    *("AsyncClock", "Lock", "Settings", "BlockingSettings", "KeyWatch", "BlockingKeyWatch"),
 }
 """Users never instantiate these classes, so their constructors are not public."""
 

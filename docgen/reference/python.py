@@ -34,12 +34,13 @@ PAGES = {
         "Asyncio client",
         "Register, resolve and watch services. `async with waypost.connect()` gives a `Registry`.",
         "connect Registry Registration PendingRegistration Service ServiceCall Watch Check "
-        "CheckDefinition Connector",
+        "CheckDefinition Connector Settings KeyWatch Lock",
     ),
     "blocking": Page(
         "Blocking client",
         "The same client without asyncio. `with waypost.connect()` gives a `BlockingRegistry`.",
-        "BlockingRegistry BlockingRegistration BlockingService BlockingCall BlockingWatch",
+        "BlockingRegistry BlockingRegistration BlockingService BlockingCall BlockingWatch "
+        "BlockingSettings BlockingKeyWatch",
     ),
     "serving": Page(
         "Registering servers",
@@ -67,7 +68,7 @@ PAGES = {
     "values": Page(
         "Values",
         "The data that the client accepts and returns.",
-        "Instance Record Change ResolveResult ServiceList ServiceSummary Drained Checked "
+        "Instance Record Change Key ResolveResult ServiceList ServiceSummary Drained Checked "
         "CheckState LoadReport Choice Candidate Split SplitList Rollout RolloutPlan "
         "WatchEvent RolloutStatus RolloutList VersionFigures InstanceOverride HostDrain "
         "OverrideList NodeStatus NodeProblem SiteStatus Build Cause Silence SilenceSource "

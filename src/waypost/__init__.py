@@ -56,9 +56,11 @@ lazy from waypost._base.protocol.versions import Build
 lazy from waypost._client.balance.explanation import Candidate, Choice
 lazy from waypost._client.blocking import (
     BlockingCall,
+    BlockingKeyWatch,
     BlockingRegistration,
     BlockingRegistry,
     BlockingService,
+    BlockingSettings,
     BlockingWatch,
 )
 lazy from waypost._client.calls.balancer import Balancer
@@ -68,6 +70,8 @@ lazy from waypost._client.connect import Connector, connect
 lazy from waypost._client.consumer.service_handle import Service, ServiceCall
 lazy from waypost._client.consumer.watch import Watch
 lazy from waypost._client.keys.lock import Lock
+lazy from waypost._client.keys.settings import Settings
+lazy from waypost._client.keys.watch import KeyWatch
 lazy from waypost._client.lookup import ResolveResult
 lazy from waypost._client.provider.check import Check, CheckDefinition
 lazy from waypost._client.provider.desired_state import RegistrationState
@@ -125,9 +129,11 @@ __all__ = [
     "AuthMode",
     "Balancer",
     "BlockingCall",
+    "BlockingKeyWatch",
     "BlockingRegistration",
     "BlockingRegistry",
     "BlockingService",
+    "BlockingSettings",
     "BlockingWatch",
     "Build",
     "CallReport",
@@ -156,6 +162,7 @@ __all__ = [
     "Invalid",
     "Key",
     "KeyChanged",
+    "KeyWatch",
     "LoadReport",
     "Lock",
     "LockBusy",
@@ -192,6 +199,7 @@ __all__ = [
     "ServiceProvider",
     "ServiceRegistry",
     "ServiceSummary",
+    "Settings",
     "Severity",
     "Silence",
     "SilenceSource",

@@ -1,9 +1,10 @@
 """The client library, which serves both asyncio and blocking code from one background thread.
 
 ``connect`` returns a ``Registry`` (``registry``) or its ``blocking`` form. Both validate arguments,
-and pass the work to a ``ClientCore`` (``core``), which runs on the client loop. It combines four
+and pass the work to a ``ClientCore`` (``core``), which runs on the client loop. It combines five
 subpackages, each of which imports only those after it:
 
+- ``keys`` reads, writes and watches keys, and holds locks.
 - ``provider`` registers instances. ``Registry.register`` continues there.
 - ``consumer`` watches services. ``Registry.service`` and ``Registry.watch`` continue there.
 - ``link`` keeps one connection to a node, and retries requests and writes.

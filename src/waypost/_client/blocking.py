@@ -18,6 +18,7 @@ from typing import Any, Concatenate, Protocol, Self
 from waypost._base.os.client_thread import ForkSafeClient, OnClientLoop, client_loop_of
 from waypost._base.os.crashes import crash_of
 from waypost._base.protocol.calls.call_settings import PolicyName
+from waypost._base.protocol.native.keys import Key
 from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._client.balance.affinity import AffinityKey
 from waypost._client.balance.policy import PolicyFunction
@@ -26,6 +27,8 @@ from waypost._client.consumer.watch import ChangeQueue
 from waypost._client.core import ClientCore
 from waypost._client.keys.lock import Lock, hold_blocking
 from waypost._client.keys.lock_attempt import LockAttempt
+from waypost._client.keys.settings import LiveSettings, SettingsMapping
+from waypost._client.keys.watch import KeyQueue
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
@@ -291,6 +294,94 @@ class BlockingWatch(_Recreated[ChangeQueue]):
         self.close()
 
 
+class BlockingKeyWatch(_Recreated[KeyQueue]):
+    """A blocking iterator over the changes to the keys under a prefix.
+
+    Create it with ``BlockingRegistry.watch_keys``. It yields the same as a ``KeyWatch``. Iteration
+    ends when the watch is closed, and can raise the same errors as ``ready``.
+
+    Iterate from one thread only. In a forked child, the watch restarts with the existing keys.
+    """
+
+    _is_closed = False  # Not the queue's flag, because a fork or a test replaces the queue.
+
+    def _open(self, core: ClientCore) -> KeyQueue:
+        queue = self._create(core)
+        queue.holders.add(self)
+        return queue
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> tuple[str, Key | None]:
+        if self._is_closed or self._client.is_closed or (queue := self._wrapped()).is_closed:
+            raise StopIteration
+        if not queue.taken:
+            client_loop_of(queue).wait(queue.fill())
+        try:
+            return queue.taken.popleft()
+        except IndexError:
+            raise StopIteration from None
+
+    def ready(self) -> None:
+        """Wait until the existing keys are known, even if there are none.
+
+        Raises:
+            Denied: The token may not read the whole prefix.
+            Rejected: The prefix is too large, or the cluster version is below 4.
+            Unavailable: The registry did not respond in time.
+        """
+        queue = self._wrapped()
+        client_loop_of(queue).wait(queue.ready())
+
+    def close(self) -> None:
+        """Stop watching, and end the iteration even if another thread is blocked in it.
+
+        Closing twice has no effect.
+        """
+        self._is_closed = True
+        _, queue = self._live
+        queue.close_from_any_thread()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
+class BlockingSettings(_Recreated[LiveSettings], SettingsMapping):
+    """A live, read-only and thread-safe mapping of the keys under a prefix, for blocking code.
+
+    Create it with ``BlockingRegistry.settings``. It works like ``Settings``, also after a fork.
+    Reading blocks until the values are loaded, and can raise the same errors as ``ready``.
+    """
+
+    def _open(self, core: ClientCore) -> LiveSettings:
+        settings = self._create(core)
+        self._holder = settings.hold()
+        return settings
+
+    def ready(self) -> None:
+        """Wait until the values have been loaded from the registry or the disk cache.
+
+        Raises:
+            Denied: The token may not read the whole prefix.
+            Rejected: The prefix is too large, or the cluster version is below 4.
+            Unavailable: The registry is unreachable and nothing is cached.
+        """
+        self._snapshot()
+
+    def _settings(self) -> LiveSettings:
+        return self._wrapped()
+
+    def _snapshot(self) -> dict[str, str]:
+        settings = self._wrapped()
+        if not settings.is_ready:
+            client_loop_of(settings).wait(settings.ready())
+        return settings.snapshot()
+
+
 class BlockingRegistry:
     """A blocking, thread-safe client for registering, resolving and watching services.
 
@@ -499,6 +590,45 @@ class BlockingRegistry:
     keys = _waits_for(Registry.keys)
     put_key = _waits_for(Registry.put_key)
     delete_key = _waits_for(Registry.delete_key)
+
+    def watch_keys(self, prefix: str) -> BlockingKeyWatch:
+        """Watch the keys under a prefix.
+
+        The watch first yields ``(name, key)`` for each existing key, and then for each changed
+        value, with None for a deleted key. It may skip values that were soon replaced.
+
+        Args:
+            prefix: The start of the names, such as "shop/". It may cover up to 10,000 keys and
+                4 MiB, and the token must be able to read all of it.
+
+        Returns:
+            A blocking iterator of changes. Close it when done, or use it in ``with``.
+
+        Raises:
+            Invalid: The prefix is malformed.
+            Unavailable: The client is closed.
+        """
+        return BlockingKeyWatch(self._client, lambda core: core.keys.watch(prefix))
+
+    def settings(self, prefix: str) -> BlockingSettings:
+        """Return a live, read-only mapping of the keys under a prefix to their text.
+
+        The mapping is updated in the background, and shows this client's writes as soon as they
+        return. It keeps its values during an outage, and caches them on disk for the next start.
+        Calls with the same prefix share one watch.
+
+        Args:
+            prefix: The start of the names, such as "shop/", which the mapping's names omit. It may
+                cover up to 10,000 keys and 4 MiB, and the token must be able to read all of it.
+
+        Returns:
+            The mapping, which blocks on first use until the values have been loaded.
+
+        Raises:
+            Invalid: The prefix is malformed.
+            Unavailable: The client is closed.
+        """
+        return BlockingSettings(self._client, lambda core: core.keys.settings(prefix))
 
     def lock(
         self, name: str, *, ttl: float = LOCK_TTL_S, wait: float | None = None

@@ -189,6 +189,7 @@ class ClientCore(ConsumerCore):
             self.requests.close()  # An error or a cancellation may have skipped the call above.
             self.locks.close()
             self.writes.close()
+            await self.keys.close()
 
     def _close_soon(self) -> None:
         """Start closing the client, because the application's event loop has been closed."""
@@ -197,6 +198,7 @@ class ClientCore(ConsumerCore):
     def _restore(self, connection: NodeConnection) -> None:
         self.writes.connected(connection)
         self.session.connected(connection)
+        self.keys.watches.connected(connection)
         super()._restore(connection)
 
     def _qualify_again(self) -> None:
@@ -206,6 +208,7 @@ class ClientCore(ConsumerCore):
     def disconnected(self) -> None:
         self.writes.disconnected()
         self.session.disconnected()
+        self.keys.watches.disconnected()
         super().disconnected()
 
 

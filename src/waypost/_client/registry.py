@@ -49,7 +49,9 @@ from waypost._client.consumer.watch import Watch
 from waypost._client.core import ClientCore
 from waypost._client.keys.lock import Lock, hold
 from waypost._client.keys.lock_attempt import LockAttempt
+from waypost._client.keys.settings import Settings
 from waypost._client.keys.store import encode_value
+from waypost._client.keys.watch import KeyWatch
 from waypost._client.lookup import NO_STALE_LIMIT, Lookup, ResolveResult
 from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import HOST_TO_FIND
@@ -924,6 +926,45 @@ class Registry:
                 still be deleted.
         """
         await self._core.keys.write(name, None, revision)
+
+    def watch_keys(self, prefix: str) -> KeyWatch:
+        """Watch the keys under a prefix.
+
+        The watch first yields ``(name, key)`` for each existing key, and then for each changed
+        value, with None for a deleted key. It may skip values that were soon replaced.
+
+        Args:
+            prefix: The start of the names, such as "shop/". It may cover up to 10,000 keys and
+                4 MiB, and the token must be able to read all of it.
+
+        Returns:
+            An asynchronous iterator of changes. Close it when done, or use it in ``async with``.
+
+        Raises:
+            Invalid: The prefix is malformed.
+            Unavailable: The client is closed.
+        """
+        return KeyWatch(self._core.keys.watch(prefix))
+
+    def settings(self, prefix: str) -> Settings:
+        """Return a live, read-only mapping of the keys under a prefix to their text.
+
+        The mapping is updated in the background, and shows this client's writes as soon as they
+        return. It keeps its values during an outage, and caches them on disk for the next start.
+        Calls with the same prefix share one watch.
+
+        Args:
+            prefix: The start of the names, such as "shop/", which the mapping's names omit. It may
+                cover up to 10,000 keys and 4 MiB, and the token must be able to read all of it.
+
+        Returns:
+            The mapping. Await ``Settings.ready`` before reading it.
+
+        Raises:
+            Invalid: The prefix is malformed.
+            Unavailable: The client is closed.
+        """
+        return Settings(self._core.keys.settings(prefix))
 
     def lock(
         self, name: str, *, ttl: float = LOCK_TTL_S, wait: float | None = None

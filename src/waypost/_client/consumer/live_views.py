@@ -59,6 +59,8 @@ class LiveViews:
         self.context = ViewContext(channel, cache, namespace)
         # Counts the open streams and tunnels to each draining instance of a view.
         self.connections_to_drained: Callable[[LiveView], dict[str, int]] = lambda _: {}
+        # Returns whether the client watches keys, whose age also depends on the node's state.
+        self.watches_keys: Callable[[], bool] = lambda: False
 
         self._entries: dict[str, _Entry] = {}
 
@@ -73,7 +75,7 @@ class LiveViews:
 
     @property
     def is_watching(self) -> bool:
-        return bool(self._entries)
+        return bool(self._entries) or self.watches_keys()
 
     def _views(self) -> list[LiveView]:
         return [entry.live_view for entry in self._entries.values()]
@@ -289,7 +291,7 @@ class LiveViews:
 
     def _poll_if_stale(self) -> None:
         node = self.context.node
-        if node is not None and node.is_stale and self._entries:
+        if node is not None and node.is_stale and self.is_watching:
             node.poll()
 
 

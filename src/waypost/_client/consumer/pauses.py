@@ -18,7 +18,7 @@ the detector, or for a delayed refresh that contains a write of its own client.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -92,6 +92,9 @@ class PauseDetector:
 
         # A callback that runs on the client loop when a pause has been detected.
         self.on_pause: Callable[[], None] = lambda: None
+
+        # Waits until the watches of keys have their snapshots, if the client has any.
+        self.keys_loaded: Callable[[], Awaitable[None]] = partial(asyncio.sleep, 0)
 
         self._is_closed = False
 
@@ -191,6 +194,7 @@ class PauseDetector:
                 await connection.fence()  # The node responds after all earlier changes.
                 # The response to the fence can arrive between the parts of a snapshot.
                 await self._views.loaded()
+                await self.keys_loaded()
                 return True
         return False
 
@@ -200,6 +204,12 @@ class PauseDetector:
     def caller_timeout_s(self) -> float:
         """The time after which a caller must stop waiting for the client loop to catch up."""
         return self._timeout_s + _STUCK_S
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a pause has just ended, so that the views may be outdated. Any thread may ask."""
+        hold = self._hold
+        return abs(time() - self._ran_at) > PAUSE_S or (hold is not None and not hold.done())
 
     async def _hold_calls(self) -> None:
         with suppress(TimeoutError):

@@ -351,7 +351,7 @@ class ServiceCache:
                 for entry in entries:
                     self._write_one(entry)
             for suffix in _SUFFIX, ".names":
-                self._prune(suffix)
+                self.prune(suffix)
         except OSError as error:
             self._warn_once(f"Cannot write the service cache to {self._directory}: {error}")
 
@@ -391,7 +391,7 @@ class ServiceCache:
         except OSError as error:
             self._warn_once(f"Cannot write the cache file {path}: {error}")
 
-    def _prune(self, suffix: str) -> None:
+    def prune(self, suffix: str) -> None:
         """Delete the oldest files with this suffix, so that at most ``FILES_MAX`` remain."""
         assert self._directory is not None
         files = list(self._directory.glob(f"*{suffix}"))

@@ -1,13 +1,17 @@
-"""Read and write the keys of one client."""
+"""Read, write and watch the keys of one client."""
 
 import asyncio
 
+from waypost._base.os.client_thread import client_loop_of
 from waypost._base.protocol.access.key_names import full_key
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import Refused
 from waypost._base.protocol.native.keys import Key, KeyRead, KeyWrite, decode_keys, validate_value
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.keys.names import require_keys, validate_name
+from waypost._client.keys.prefix_watch import PrefixWatches
+from waypost._client.keys.settings import LiveSettings
+from waypost._client.keys.watch import KeyQueue
 from waypost._client.link.connection import error_of
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
@@ -23,6 +27,9 @@ class KeyStore:
         self._core = core
         self._requests = requests
         self._writes = writes
+        self.watches = PrefixWatches(core)
+        self._settings: dict[str, LiveSettings] = {}  # By prefix.
+        core.on_sweep.add(self._forget_closed)
 
     async def read(self, name: str, *, is_prefix: bool) -> tuple[Key, ...]:
         validate_name(name, is_prefix=is_prefix)
@@ -32,7 +39,8 @@ class KeyStore:
     async def write(self, name: str, value: bytes | None, revision: Revision | None) -> None:
         """Set a key, or delete it if ``value`` is None."""
         validate_name(name)
-        write = KeyWrite(await self._full_name(name), value, _condition(revision))
+        condition = _condition(revision)
+        write = KeyWrite(await self._full_name(name), value, condition)
         written = await self._writes.write(write, self._core.timeout_s)
 
         outcome = written.outcome
@@ -40,6 +48,54 @@ class KeyStore:
             raise error_of(wire.Fault(outcome.code, outcome.message))
         if not outcome:
             raise _not_written(name, revision)
+
+        for prefix, settings in list(self._settings.items()):
+            if name.startswith(prefix):
+                await settings.wait_for_write(name, value, written.revision)
+
+    def watch(self, prefix: str) -> KeyQueue:
+        """Start collecting the changes under a prefix. Any thread may call this."""
+        validate_name(prefix, is_prefix=True)
+
+        def begin() -> KeyQueue:
+            self._requests.check_open()
+            queue = KeyQueue(self.watches, prefix)
+            queue.begin()
+            return queue
+
+        return client_loop_of(self._core).call(begin)
+
+    def settings(self, prefix: str) -> LiveSettings:
+        """Return the shared settings of a prefix. Any thread may call this."""
+        validate_name(prefix, is_prefix=True)
+        self._requests.check_open()
+
+        def find() -> LiveSettings | None:
+            settings = self._settings.get(prefix)
+            if settings is None or settings.is_closed:
+                return None
+            settings.idle_s = 0.0
+            return settings
+
+        def begin() -> LiveSettings:
+            settings = self._settings[prefix] = LiveSettings(self.watches, prefix)
+            settings.begin()
+            return settings
+
+        # Look again on the client loop, because another thread may be faster.
+        return find() or client_loop_of(self._core).call(lambda: find() or begin())
+
+    def _forget_closed(self) -> None:
+        self._settings = {
+            prefix: settings
+            for prefix, settings in self._settings.items()
+            if not settings.is_closed
+        }
+
+    async def close(self) -> None:
+        self.watches.close()
+        for settings in self._settings.values():
+            await settings.flush()
 
     async def _full_name(self, name: str) -> str:
         """Wait for a connection, which decides the namespace, and return a key's full name."""

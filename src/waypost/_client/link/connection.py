@@ -156,6 +156,7 @@ class NodeConnection(asyncio.Protocol):
         self.on_response: Callable[[], None] = _ignore  # Set by `open_connection`.
         self.on_data: Callable[[], None] = _ignore
         self.on_event: FrameHandler = _ignore
+        self.on_key_event: FrameHandler = _ignore
         self.on_written: OnWritten = _ignore
         self.on_silent: Callable[[], None] = _ignore
         self.on_late: Callable[[], None] = _ignore
@@ -373,6 +374,8 @@ class NodeConnection(asyncio.Protocol):
     def _handle_frame(self, kind: int, frame_id: int, body: bytes) -> None:
         if kind in _EVENTS:
             self.on_event(kind, frame_id, body)
+        elif kind == wire.KEY_CHANGES:
+            self.on_key_event(kind, frame_id, body)
         elif kind == wire.OUTCOMES and frame_id in self._write_ids:
             self._write_ids.discard(frame_id)
             self.on_written(self, kind, frame_id, body)
@@ -416,6 +419,7 @@ class NodeConnection(asyncio.Protocol):
             self.abort(error.message)
         else:
             self.on_event(wire.FAULT, frame_id, body)
+            self.on_key_event(wire.FAULT, frame_id, body)
         self._close_if_retired()
 
     # Sending

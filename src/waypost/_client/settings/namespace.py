@@ -92,13 +92,13 @@ class RememberedNames:
         self.only_site = content.only_site
         if not content.has_namespaces:
             return ""
-        return content.by_credential.get(_credential_key(registry))
+        return content.by_credential.get(credential_key(registry))
 
     def remember(self, registry: ConnectionString | None, welcome: Welcome) -> None:
         """Store the facts of a handshake for the next ``write``."""
         self.only_site = "" if welcome.sites else welcome.site
         if self._path is not None:
-            key = _credential_key(registry)
+            key = credential_key(registry)
             own = {key: welcome.namespace} if key else {}
             self._latest = _Content(welcome.has_namespaces, own, self.only_site)
 
@@ -144,7 +144,7 @@ class RememberedNames:
             return _Content(has_namespaces=True, by_credential={})  # Every credential is unknown.
 
 
-def _credential_key(registry: ConnectionString | None) -> str:
+def credential_key(registry: ConnectionString | None) -> str:
     """Return a digest that identifies a credential, or "" if its JWT cannot be read."""
     parts: list[object] = [registry.token if registry else ""]
     if registry is not None and registry.jwt_file is not None:

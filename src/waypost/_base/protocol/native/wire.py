@@ -154,6 +154,9 @@ READ_KEYS: Final = 104
 # Sets or deletes keys. The body is a list of `KeyWrite`. In all else, it is like `WRITE`.
 WRITE_KEYS: Final = 105
 
+# Watches the keys under the full prefix in the body, until `UNWATCH`. Its events are `KEY_CHANGES`.
+WATCH_KEYS: Final = 106
+
 # Frames sent by either side
 PING: Final = 16
 PONG: Final = 17
@@ -205,6 +208,8 @@ RULES: Final = 60
 CALLS: Final = 64
 
 LEADING: Final = 102  # Reports a new value of `Welcome.is_leading`.
+
+KEY_CHANGES: Final = 107  # Carries a `KeyChanges`, in a watch of keys.
 
 # The largest frame that a client accepts. One frame must be able to hold all instances of a large
 # service.

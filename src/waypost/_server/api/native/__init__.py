@@ -10,10 +10,10 @@ A registration, which is a WRITE frame with a ``Register`` command, takes this p
 4. After the commit, the node calls ``RequestHandler.completed``, which sends the OUTCOMES frame
    through the connection's base class, ``FramedConnection`` (``framed_connection``).
 
-``handler`` passes every other kind of request to ``watches``, ``lookups`` or one of the
-``*_requests`` modules. A request that may have to wait runs in a task (``requester``). Most of
-those receive a PIECE frame, the general response whose body depends on the request. A request that
-fails receives a FAULT frame. ``design/protocol.md`` specifies all frames.
+``handler`` passes every other kind of request to ``watches``, ``key_watches``, ``lookups`` or one
+of the ``*_requests`` modules. A request that may have to wait runs in a task (``requester``). Most
+of those receive a PIECE frame, the general response whose body depends on the request. A request
+that fails receives a FAULT frame. ``design/protocol.md`` specifies all frames.
 
 An agent also connects to the native port to tunnel the requests of another API.
 """

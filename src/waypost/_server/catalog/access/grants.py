@@ -129,6 +129,7 @@ REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
     wire.LOCK: _always,
     wire.READ_KEYS: _always,
     wire.WRITE_KEYS: _always,
+    wire.WATCH_KEYS: _always,
     wire.ATTACH: _always,
     wire.DETACH: _always,
     # These requests need no grant, because they only concern the connection and its open watches.

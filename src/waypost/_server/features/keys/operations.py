@@ -46,6 +46,7 @@ from waypost._server.catalog.access.permissions import denied_read, may
 from waypost._server.catalog.tables.keys import PAIR_BYTES, Pair
 from waypost._server.catalog.tables.ownership import KEY, LOCK_SESSION
 from waypost._server.catalog.transactions import Transacted, decode_transacted, is_read, rehearse
+from waypost._server.features.keys.feeds import KeyFeeds
 from waypost._server.registry.auth.needs import READ_KEYS
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
@@ -93,6 +94,7 @@ class KeyOperations:
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
         self._node = registry.node
+        self.feeds = KeyFeeds(registry.node)
 
     # Keys
 

@@ -29,6 +29,7 @@ class KeyWaits:
         self._by_prefix: dict[str, dict[Wake, None]] = {}
         self._lengths: dict[int, int] = {}  # The number of watched prefixes of each length.
         self._by_topic: dict[str, dict[Wake, None]] = {}
+        self._changed: list[str] | None = None  # The sorted keys, while `publish` wakes a prefix.
 
     def on_key(self, key: str, wake: Wake) -> Callable[[], None]:
         """Call ``wake`` whenever a key changes. Return a function that unsubscribes."""
@@ -55,15 +56,29 @@ class KeyWaits:
         if self._by_key:
             for key in touched.keys:
                 due.update(self._by_key.get(key, ()))
-        for prefix in self._watched_prefixes_of(touched.keys):
+        prefixes = self._watched_prefixes_of(touched.keys)
+        for prefix in prefixes:
             due.update(self._by_prefix[prefix])
         if touched.lock_sessions:
             due.update(self._by_topic.get(_LOCK_SESSIONS, ()))
         if touched.events:
             due.update(self._by_topic.get(_EVENTS, ()))
 
-        for wake in due:
-            wake()
+        self._changed = sorted(touched.keys) if prefixes else None
+        try:
+            for wake in due:
+                wake()
+        finally:
+            self._changed = None
+
+    def changed_under(self, prefix: str) -> list[str] | None:
+        """Return the keys for which a prefix is being woken, or None if any may have changed."""
+        keys = self._changed
+        if keys is None:
+            return None
+        start = bisect_left(keys, prefix)
+        end = bisect_left(keys, True, start, key=lambda key: not key.startswith(prefix))
+        return keys[start:end]
 
     def _watched_prefixes_of(self, keys: Collection[str]) -> list[str]:
         """Return each watched prefix that covers one of the keys, using the fewest lookups."""
