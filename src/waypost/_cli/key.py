@@ -2,16 +2,20 @@
 
 import os
 import sys
+import time
 from base64 import b64encode
 from typing import Final
 
 import click
+lazy from rich.text import Text
 
 import waypost
+from waypost._apps.client_log import log_events, log_warnings
 from waypost._base.protocol.access.key_names import full_key, quoted_key
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, report_failure
 from waypost._cli.options import is_json_chosen
+from waypost._cli.watch import until_pipe_closes
 from waypost._client.registry import core_of
 from waypost.errors import Rejected
 from waypost.model._limits import NUMBER_MAX, VALUE_BYTES_MAX
@@ -136,6 +140,58 @@ async def delete(registry: waypost.Registry, name: str, revision: int | None) ->
         {"name": name, "deleted": True}, f"Deleted the key {_quoted(registry, name)}."
     )
     return exits.OK
+
+
+@key.command(short_help="Print the keys under a prefix, and then their changes.")
+@click.argument("prefix", default="")
+@client_command("watch the keys")
+async def watch(registry: waypost.Registry, prefix: str) -> int:
+    """Print the keys that start with PREFIX, followed by an event (put or delete) for each change.
+
+    The output includes the values. If a key changes several times in quick succession, only its
+    latest value may appear. When the output is piped, each event is a line of JSON.
+
+    \b
+    Exit codes: 130 interrupted, 3 registry unavailable at the start, 4 refused.
+    """
+    log_warnings()
+    return await until_pipe_closes(_follow(registry, prefix))
+
+
+async def _follow(registry: waypost.Registry, prefix: str) -> int:
+    async with registry.watch_keys(prefix) as changes:
+        await changes.ready()
+        log_events()
+        if output.is_for_people():  # A prefix without keys would otherwise print nothing.
+            note = f"Watching the keys under {_quoted(registry, prefix)}."
+            output.print_line(output.styled(note, "dim"))
+
+        async for name, current in changes:
+            _print_change(name, current)
+    return exits.OK
+
+
+def _print_change(name: str, current: waypost.Key | None) -> None:
+    if output.is_for_people():
+        output.print_line(output.styled(time.strftime("%H:%M:%S"), "dim"), *_cells(name, current))
+    elif current is None:
+        output.print_json({"event": "delete", "name": name})
+    else:
+        output.print_json({"event": "put", **_view(current)})
+
+
+def _cells(name: str, current: waypost.Key | None) -> list[str | Text]:
+    if current is None:
+        return [output.styled("- delete", "red"), name]
+
+    text = _text_of(current)
+    if text is None or len(text) > output.OUTPUT_CHARS:
+        shown = f"({output.size_text(len(current.value))})"
+    else:
+        shown = repr(text)
+
+    revision = output.styled(f"revision {current.revision}", "dim")
+    return [output.styled("+ put   ", "green"), name, shown, revision]
 
 
 def _view(found: waypost.Key) -> dict[str, object]:

@@ -10,7 +10,8 @@ import os
 import stat
 import sys
 import time
-from typing import Final
+from collections.abc import Coroutine
+from typing import Any, Final
 
 import click
 
@@ -51,16 +52,20 @@ def watch(name: str | None, namespace: str | None, server: str) -> int | None:
 
 
 async def _watch(server: str, namespace: str | None, service: str) -> int:
-    pipe_closed = _when_pipe_closed()
     async with waypost.connect(server, namespace=namespace) as registry:
-        running = [asyncio.create_task(_follow(registry, service)), pipe_closed]
-        try:
-            done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
-            return done.pop().result()
-        finally:
-            for task in running:
-                task.cancel()
-            await asyncio.wait(running)
+        return await until_pipe_closes(_follow(registry, service))
+
+
+async def until_pipe_closes(work: Coroutine[Any, Any, int]) -> int:
+    """Run ``work`` until it ends or the reader closes the stdout pipe, and return the exit code."""
+    running = [_when_pipe_closed(), asyncio.create_task(work)]
+    try:
+        done, _ = await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        return done.pop().result()
+    finally:
+        for task in running:
+            task.cancel()
+        await asyncio.wait(running)
 
 
 async def _follow(registry: waypost.Registry, service: str) -> int:

@@ -172,3 +172,27 @@ def test_old_cluster_version_names_the_upgrade(site: Site, arguments: tuple[str,
 
     assert refused.code == 4
     assert "'waypost cluster upgrade'" in refused.err
+
+
+# Watches
+
+
+def test_watch_prints_the_keys_and_then_each_change(cli: Cli, shop: str) -> None:
+    cli.run("key", "put", "shop/a", "1", server=shop)
+
+    with cli.start("key", "watch", "shop/", server=shop) as watch:
+        first = watch.read_json()
+        assert (first["event"], first["name"], first["value"]) == ("put", "shop/a", "1")
+
+        cli.run("key", "put", "shop/b", "2", server=shop)
+        assert watch.read_json()["value"] == "2"
+
+        cli.run("key", "delete", "shop/a", server=shop)
+        assert watch.read_json() == {"event": "delete", "name": "shop/a"}
+
+
+def test_watch_ends_if_it_is_refused(site: Site, shop: str) -> None:
+    assert site.cli.spawn("key", "watch", "bank/", server=shop).code == 4
+
+    site.server.node.catalog.version = V3
+    assert "'waypost cluster upgrade'" in site.cli.spawn("key", "watch", "shop/", server=shop).err
