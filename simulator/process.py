@@ -165,6 +165,7 @@ class Process:
             self.writes,
             self.now_ns,
             is_cut_off=lambda: self.is_cut_off,
+            age_ms=lambda: max(0, self.now - self.member.status.fresh) // 1_000_000,
             last_contact_ns=self.last_contact_ns,
             move_clients=self.move_clients,
         )

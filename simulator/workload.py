@@ -134,6 +134,11 @@ class Work:
                     session,
                     OpenLockSession(holder, "", "", 10_000, _ENDS[task.instance % 2], 400),
                 ]
+            case 1 if task.instance % 2:
+                return [
+                    Attach(session_of(holder), f"m{task.machine}", 10_000, 10_000),
+                    OpenLockSession(holder, "", "", 5_000, "release", 400, key=key),
+                ]
             case 1 | 2:
                 return [PutKey(key, b"%d" % seq, acquire=holder)]
             case 3:

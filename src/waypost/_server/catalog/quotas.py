@@ -358,7 +358,8 @@ def charges_of(catalog: Catalog, name: str, command: Command) -> dict[Resource, 
             return {(ROUTING, service): Share(name, bytes=_ROW_BYTES + size)}
         case Apply():
             return _charges_of_configuration(catalog, name, command)
-        case OpenLockSession():
+        # Repeating the command of a native session only takes its lock, which a limit must allow.
+        case OpenLockSession() if not (command.key and catalog.lock_sessions.is_native(command.id)):
             size = _LOCK_SESSION_BYTES + encoded_size(command)
             return {(LOCK_SESSION, command.id): Share(name, bytes=size)}
         case _:

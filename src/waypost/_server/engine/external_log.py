@@ -60,6 +60,10 @@ class ExternalLog(Protocol):
 
     def problems(self) -> Iterator[NodeProblem]: ...
 
+    async def presence(self, at_ns: int) -> int:
+        """Implement ``Engine.presence``."""
+        ...
+
     def pump(self) -> bool:
         """Submit this node's pending appends and reads. Return True if there were any."""
         ...

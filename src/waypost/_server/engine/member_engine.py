@@ -284,6 +284,10 @@ class MemberEngine:
         """Start a new epoch with this configuration, and wait until the change is committed."""
         await self.runner.change(engine, members, first_leader, settings)
 
+    async def presence(self, at_ns: int) -> int:
+        external = self.runner.external
+        return 0 if external is None else await external.presence(at_ns)
+
     async def require_private_log(self) -> None:
         """Raise ``Invalid`` if unauthenticated clients can write to the external log."""
         if self._external_logs is not None and self.runner.external is not None:

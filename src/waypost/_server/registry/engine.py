@@ -175,6 +175,17 @@ class Engine(OrderedLog, Protocol):
         """Yield the current problems of the log and its storage."""
         ...
 
+    async def presence(self, at_ns: int) -> int:
+        """Wait until an external log has evidence that this node was running at about ``at_ns``.
+
+        Return a number that changes whenever the other nodes may have seen this node disappear.
+        Without an external log, return 0 at once, because each barrier reaches the leader.
+
+        Raises:
+            Unavailable: There is no evidence yet.
+        """
+        ...
+
     async def require_private_log(self) -> None:
         """Raise ``Invalid`` if the log is external and unauthenticated clients can write to it."""
         ...

@@ -116,6 +116,7 @@ class Node:
             self.writes,
             clock,
             is_cut_off=self.freshness.is_cut_off,
+            age_ms=self.freshness.age_ms,
             # This needs a lambda, because ``self.peers`` does not exist until ``start``.
             last_contact_ns=lambda other: self.peers.last_contact_ns(other),  # noqa: PLW0108
             move_clients=self.clients.move_all,

@@ -146,8 +146,24 @@ def check_invariants(catalog: Catalog) -> None:
         assert 0 < len(seqs) <= 16
         assert seqs == sorted(set(seqs))
     _check_checks(catalog)
+    _check_locks(catalog)
     bulk = sum(count + 8 for _, (count, _) in catalog.origins.bulk())
     assert catalog.origins._bulk._count == bulk
+
+
+def _check_locks(catalog: Catalog) -> None:
+    table = catalog.lock_sessions
+    queues: dict[str, list[str]] = {}
+    for lock_session in table.all():
+        if lock_session.key:
+            queues.setdefault(lock_session.key, []).append(lock_session.id)
+    assert {key: list(queue) for key, queue in table._queues.items()} == queues
+
+    for pair in catalog.keys.under(""):
+        if pair.holder:
+            holder = table.find(pair.holder)
+            assert holder is not None
+            assert holder.key != pair.key or table.first_in_queue(pair.key) == holder.id
 
 
 def _check_checks(catalog: Catalog) -> None:

@@ -107,6 +107,7 @@ def test_workload_fills_the_snapshots_tables() -> None:
     assert any(pair.lock_index for pair in catalog.keys.under(""))
     assert catalog.lock_sessions.delays(catalog.now_ms)
     assert any(each.ttl_ms for each in catalog.lock_sessions.all())
+    assert any(each.key for each in catalog.lock_sessions.all())
     assert catalog.events.latest
     assert len(catalog.checks.instances) > 5
     assert len(catalog.checks.nodes) > 0

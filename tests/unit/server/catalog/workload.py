@@ -52,6 +52,7 @@ def batches(seed: int, count: int) -> Iterator[LogBatch]:
     catalog = Catalog()
     origin_source = _origins(random.Random(seed))
     keys_rng = random.Random(seed)
+    locks_rng = random.Random(f"locks of {seed}")
     stamp_ms = 1_000
     for index in range(1, count + 1):
         stamp_ms += rng.choice((0, 10, 500, 3_000))
@@ -65,6 +66,7 @@ def batches(seed: int, count: int) -> Iterator[LogBatch]:
             ]
         origins = [next(origin_source) for _ in parts]
         parts.append([_key_command(keys_rng, catalog) for _ in range(keys_rng.randint(1, 4))])
+        parts[-1].append(_native_key_command(locks_rng))
         batch = LogBatch(stamp_ms, parts, [*origins, None])
         apply_entry(catalog, index, batch)
         yield batch
@@ -103,6 +105,21 @@ def _key_command(rng: random.Random, catalog: Catalog) -> Command:
             return Transact([PutKey(key, value), ReadKey("a", is_prefix=True), CheckKey("b/x")])
         case _:
             return FireEvent(f"e-{catalog.revision}", "deploy", value)
+
+
+def _native_key_command(rng: random.Random) -> Command:
+    key = rng.choice(("a/x", "b/lock"))
+    holder = f"native-{rng.randrange(4)}"
+    cas = rng.choice((-1, 0))
+    match rng.choices(range(4), (6, 3, 1, 1))[0]:
+        case 0:
+            return OpenLockSession(holder, "", "n-1", 0, "release", 2_000, key=key)
+        case 1:
+            return CloseLockSession(holder, rng.choice(("", "released", "disconnected")))
+        case 2:
+            return PutKey(key, rng.choice((b"", b"one")), cas=cas, is_value_only=True)
+        case _:
+            return DropKey(key, cas=cas, is_value_only=True)
 
 
 def _check_command(rng: random.Random, catalog: Catalog) -> Command:

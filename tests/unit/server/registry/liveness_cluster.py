@@ -76,6 +76,7 @@ class Cluster:
             self.writes[name],
             lambda: self.now_ns,
             is_cut_off=lambda: False,
+            age_ms=lambda: 0,
             hold_ms=HOLD_S * 1000,
             move_clients=lambda: None,
             last_contact_ns=lambda other: 0 if other in self.lost else self.now_ns,

@@ -191,6 +191,7 @@ def test_only_a_disconnect_during_an_outage_gets_a_whole_lease(
         writes,
         int,
         is_cut_off=lambda: node.is_cut_off,
+        age_ms=lambda: 0,
         last_contact_ns=node.last_contact_ns,
         move_clients=node.move_clients,
     )

@@ -73,7 +73,8 @@ def drop_node(catalog: Catalog, command: DropNode) -> Outcome:
     if name in entries:
         _set_entry(catalog, name, None)
         for lock_session in catalog.lock_sessions.all():
-            if lock_session.node == name:
+            # A native session names its machine only for display.
+            if lock_session.node == name and not lock_session.key:
                 close_lock_session(catalog, CloseLockSession(lock_session.id))
     return 0
 

@@ -49,6 +49,13 @@ def session_of(lock_session_id: str) -> SessionId:
     return _SESSION + lock_session_id
 
 
+def is_native_lease(catalog: Catalog, session_id: SessionId) -> bool:
+    """Return True if a client session tracks the TTL of a native lock session."""
+    if not session_id.startswith(_SESSION):
+        return False
+    return catalog.lock_sessions.is_native(session_id.removeprefix(_SESSION))
+
+
 def open_lock_session(catalog: Catalog, command: OpenLockSession) -> Outcome:
     """Open a lock session. The outcome is the revision at which it was created."""
     table = catalog.lock_sessions

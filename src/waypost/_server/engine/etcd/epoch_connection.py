@@ -280,6 +280,9 @@ class EtcdEpoch:
             message = f"The latest snapshot failed, so the log in etcd keeps growing. {failure}"
             yield NodeProblem("SnapshotFailing", "error", message)
 
+    async def presence(self, at_ns: int) -> int:
+        return await self.node_leases.presence(at_ns)
+
     def pump(self) -> bool:
         if self.is_over or not self.etcd_log.is_started:
             return False

@@ -2,7 +2,8 @@
 
 Only the node that holds the etcd key ``P/expirer`` does this work, and its expiry transactions
 succeed only while it holds that key. When another node takes over, every session on a failed node
-gets its full lease time again.
+gets its full lease time again. Native locks cannot wait that long, so every node sets their
+deadlines (see ``design/locks.md``).
 
 Invariants:
 
@@ -30,10 +31,10 @@ from waypost._server.engine.etcd.layout import Keys, SnapshotHead, decoded, end_
 from waypost._server.engine.etcd.log import EtcdLog
 from waypost._server.engine.etcd.log_reader import Position
 from waypost._server.engine.etcd.log_setup import delete_upload, upload
-from waypost._server.engine.etcd.node_leases import Guard, NodeLeases
+from waypost._server.engine.etcd.node_leases import PRESENT_NS, Guard, NodeLeases
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.etcd_client import rpc
-from waypost._server.etcd_client.client import EtcdClient
+from waypost._server.etcd_client.client import Compacted, EtcdClient
 from waypost._server.registry.node import Node
 from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
 from waypost.errors import TimedOut, WaypostError
@@ -60,6 +61,9 @@ _DELETES: Final = 100
 # The interval between checks for failed nodes and due snapshots. It is much shorter than a node's
 # lease (`LEASE_S`), so it adds little delay to failure detection.
 _INTERVAL_S: Final = 1.0
+
+# The interval between checks for native locks on failed nodes, which adds to a successor's wait.
+_LOCKS_INTERVAL_S: Final = 0.25
 
 # The delay before a failed snapshot is retried. Each attempt uses up space in etcd.
 _RETRY_NS: Final = 60_000_000_000
@@ -161,10 +165,35 @@ class Expirer:
         self._due: list[Command] = []
 
         self._lost_nodes = LostNodes(
-            node.name, sessions, self._due.append, node.liveness.build_report
+            node.name, sessions, self._due.append, node.liveness.report_for_lost_node
         )
 
     async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._keep_checking_locks())
+            tasks.create_task(self._keep_expiring())
+
+    async def _keep_checking_locks(self) -> None:
+        began_ns = self._clock()  # Until then, locks may have been confirmed in an earlier epoch.
+        while True:
+            await asyncio.sleep(_LOCKS_INTERVAL_S)
+            missing = set(self._node.catalog.sessions.nodes) - self._node_leases.alive.keys()
+            leases = self._node.liveness.lost_locks.without_deadline(missing)
+            if not leases:
+                continue
+
+            # The watch may lag behind the log, so only a read after the listing proves a loss.
+            try:
+                present = await self._node_leases.read_present()
+            except WaypostError, Compacted:
+                continue  # The node reports an outage of etcd by itself.
+
+            since_ns = max(self._clock() - PRESENT_NS, began_ns)
+            for lease in leases:
+                if lease.session.node not in present:
+                    lease.count_from(since_ns)
+
+    async def _keep_expiring(self) -> None:
         # The guard proves that this node holds the expirer key. It is None while it does not.
         guard: Guard | None = None
         while True:

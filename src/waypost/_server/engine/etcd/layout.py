@@ -14,6 +14,7 @@ this one.
     P/snaphead        the current snapshot and the last entry that it covers
     P/alive/<node>    a leased key for each live node, with its id, address and public key
     P/expirer         a leased key held by the node that expires the sessions of lost nodes
+    P/stopped/<node>  a leased key of a stopped node that may just have confirmed a native lock
 
 The index of an entry is ``s + version(P/head) - 1``. Creating the log writes the head once, which
 corresponds to index s, and each entry writes it once more. Unlike etcd revisions, these indexes are
@@ -78,6 +79,7 @@ class Keys:
         self.alive = base + b"/alive/"
         self.alive_end = end_of(self.alive)
         self.expirer = base + b"/expirer"
+        self.stopped = base + b"/stopped/"
         self._owner = base + b"/owner/"
 
     def entry(self, ulid: bytes) -> bytes:

@@ -7,6 +7,8 @@ sessions of lost nodes.
 
 The expirer's transactions are conditional on the creation revision of its key (``guard``). An
 expirer that was partitioned and replaced therefore cannot expire anything.
+
+Invariant: After ``presence(at_ns)``, ``read_present`` lists this node until ``at_ns + PRESENT_NS``.
 """
 
 import asyncio
@@ -17,11 +19,12 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from waypost._server.engine.etcd.layout import Keys, LiveNode, decoded
+from waypost._server.engine.etcd.layout import Keys, LiveNode, decoded, end_of
 from waypost._server.etcd_client import rpc
 from waypost._server.etcd_client.client import Compacted, EtcdClient
+from waypost._server.registry.freshness import BARRIER_TIMEOUT_S
 from waypost._server.runtime.tasks import cancel_all
-from waypost.errors import CorruptData, WaypostError
+from waypost.errors import CorruptData, Unavailable, WaypostError
 
 log = logging.getLogger("waypost.consensus.etcd")
 
@@ -34,6 +37,10 @@ LEASE_S: Final = 5
 # The interval between lease renewals. etcd delays a renewal for up to two disk syncs. With this
 # interval, the lease survives syncs of 2 s.
 RENEW_S: Final = 0.5
+
+# How long the lease must still last when a request about a native lock arrives. The latest renewal
+# normally ensures that, so the request need not wait for the next one.
+PRESENT_NS: Final = 4_000_000_000
 
 # The delay before a failed etcd request is retried. The delay is short enough to allow several
 # retries before the lease expires.
@@ -63,6 +70,10 @@ class NodeLeases:
         self._clock = clock
         self._lease = 0  # The id of this node's lease, or 0 before the first one is granted.
         self._is_announced = False  # True once etcd has confirmed the liveness key of that lease.
+        self._lasts_until_ns = 0  # The earliest time at which that lease can expire.
+        # The time until which `presence` has promised a key, perhaps in the node's previous run.
+        self._promised_until_ns = clock() + PRESENT_NS
+        self._renewed = asyncio.Event()
         self.tasks: list[asyncio.Task[None]] = []
         self.alive = {node: own}  # The nodes that hold a lease, by name.
         self.lost_ns: dict[str, int] = {}  # When each node's liveness key disappeared, by name.
@@ -86,6 +97,32 @@ class NodeLeases:
         living = response.ranges[0].kvs
         return {self._name(kv.key): decoded(kv.value, LiveNode, kv.key) for kv in living}
 
+    async def read_present(self) -> set[str]:
+        """Read the names of the nodes that may just have confirmed a native lock."""
+        keys = self._keys
+        response = await self._client.snapshot_of(
+            [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.stopped, end_of(keys.stopped))]
+        )
+        living, stopped = response.ranges
+        stopped_names = {kv.key.removeprefix(keys.stopped).decode() for kv in stopped.kvs}
+        return stopped_names | {self._name(kv.key) for kv in living.kvs}
+
+    async def presence(self, at_ns: int) -> int:
+        """Wait until this node's lease lasts for ``PRESENT_NS`` after a time, and return its id."""
+        until_ns = at_ns + PRESENT_NS
+        try:
+            async with asyncio.timeout(BARRIER_TIMEOUT_S):
+                while self._lasts_until_ns < until_ns:
+                    self._renewed.clear()
+                    await self._renewed.wait()
+        except TimeoutError:
+            raise Unavailable(
+                "This node could not renew its lease in etcd. Check etcd, or use another node."
+            ) from None
+
+        self._promised_until_ns = max(self._promised_until_ns, until_ns)
+        return self._lease
+
     async def start(self) -> None:
         """Register this node as alive, retrying on errors, and start watching the other nodes."""
         while not self._is_announced:
@@ -99,8 +136,13 @@ class NodeLeases:
     async def stop(self) -> None:
         """Revoke the lease, so that the other nodes see this node leave immediately."""
         await cancel_all(self.tasks)
+        self._lasts_until_ns = 0
         if self._lease:
             try:
+                if self._clock() < self._promised_until_ns:
+                    key = self._keys.stopped + self._node.encode()
+                    lease = await self._client.grant(LEASE_S)
+                    await self._client.txn([], [rpc.put(key, b"", lease=lease)])
                 await self._announce(replace(self._own, is_stopping=True))
                 await self._client.revoke(self._lease)
             except WaypostError as error:
@@ -120,11 +162,16 @@ class NodeLeases:
 
     async def _renew(self) -> None:
         """Renew this node's lease, or obtain a new one if it has none or the lease expired."""
-        if self._is_announced and await self._client.keep_alive(self._lease):
-            return
+        sent_ns = self._clock()
+        if not (self._is_announced and await self._client.keep_alive(self._lease)):
+            await self._obtain()
+        self._lasts_until_ns = sent_ns + LEASE_S * 1_000_000_000
+        self._renewed.set()
 
+    async def _obtain(self) -> None:
         self.guard = None
         self._is_announced = False
+        self._lasts_until_ns = 0
         # The other nodes may see the key before etcd responds, so `stop` must know the lease first.
         self._lease = await self._client.grant(LEASE_S)
         await self._announce(self._own)

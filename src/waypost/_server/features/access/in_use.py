@@ -506,6 +506,9 @@ class InUseCheck:
         for kind, resource in catalog.owners.resources_of(name):
             if kind == LOCK_SESSION:
                 required.add((needs.LOCK, resource))
+                lock_session = catalog.lock_sessions.find(resource)
+                if lock_session is not None and lock_session.key:  # Each renewal needs the grant.
+                    required.add((needs.WRITE_KEY, lock_session.key))
             elif kind in catalog.services.by_name:  # The kind of an instance is its service.
                 required.add((needs.REGISTER, kind))
         if not required:

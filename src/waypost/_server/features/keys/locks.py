@@ -1,7 +1,7 @@
 """Serve the requests of native locks. ``design/locks.md`` explains why they are safe.
 
-Invariant: A response with a token proves that the lease has restarted after the request arrived,
-on this node, and that this node has reached the cluster since.
+Invariant: After a response with a token, no node expires the lease until a whole TTL has passed
+since the request arrived.
 """
 
 import asyncio
@@ -16,16 +16,21 @@ from waypost._base.protocol.native.commands import (
     Command,
     OpenLockSession,
     PutKey,
+    Refused,
 )
 from waypost._base.protocol.native.locks import LockRequest, LockState, validate_ttl
 from waypost._base.protocol.versioned import require_version
+from waypost._base.protocol.versions import V4
 from waypost._server.catalog.access.session_ids import lock_session_id_of
 from waypost._server.catalog.keys.lock_sessions import LEASE_TTLS, free_at_ms, session_of
 from waypost._server.catalog.tables.keys import PAIR_BYTES
 from waypost._server.features.keys.operations import KeyOperations
 from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.operations.registrations import end_if_unused
 from waypost._server.registry.restores import PENDING
+from waypost._server.registry.sessions.leases import Confirmation
+from waypost._server.registry.sessions.lost_locks import GAP_NS
 from waypost._server.registry.writes.errors import unwrap
 from waypost.errors import Unavailable, WaypostError
 from waypost.model import Attachment
@@ -41,6 +46,10 @@ class LockOperations:
 
     async def handle(self, request: LockRequest) -> LockState:
         session = _session_for(request)
+        if self._node.catalog.version < V4:
+            await self._node.barrier()  # The cluster may just have been upgraded.
+            require_version(session, self._node.catalog.version)
+
         if request.action == "release":
             await self._registry.write_setting([CloseLockSession(session.id, "released")])
             self._node.sessions.untrack(session_of(session.id))
@@ -78,14 +87,12 @@ class LockOperations:
             await self._registry.write([session])
 
     async def _join_queue(self, session: OpenLockSession) -> None:
-        catalog = self._node.catalog
-        require_version(session, catalog.version)
-
+        node = self._node
         principal = PRINCIPAL.get()
-        is_first = not catalog.lock_sessions.first_in_queue(session.key)
+        is_first = not node.catalog.lock_sessions.first_in_queue(session.key)
         if is_first and principal is not None and principal.usage is not None:
             principal.usage.take_lock(len(session.key.encode()) + PAIR_BYTES)
-        await self._take_lease(session, session)
+        await self._take_lease(session, None, session)
 
     async def _renew(self, session: OpenLockSession) -> None:
         """Restart the lease on this node, and catch up with the log.
@@ -93,23 +100,37 @@ class LockOperations:
         Forwarding would be unsafe, because the leader may have lost contact with the other node.
         """
         node = self._node
-        tracked = node.tracked_session(session_of(session.id))
-        if tracked is not None:
-            node.sessions.renew(tracked, node.clock())
+        lease_id = session_of(session.id)
+        arrived_ns = node.clock()
         await node.barrier()
+        presence = await node.engine.presence(arrived_ns)
+        if node.catalog.lock_sessions.find(session.id) is None:
+            return
 
-        if tracked is None and node.catalog.lock_sessions.find(session.id) is not None:
-            await self._take_lease(session)
+        confirmation = Confirmation(arrived_ns, presence)
+        tracked = node.tracked_session(lease_id)
+        if tracked is None or not _continues(tracked.confirmed, confirmation, node.clock()):
+            await self._take_lease(session, confirmation)
+            return
 
-    async def _take_lease(self, session: OpenLockSession, *more: Command) -> None:
+        node.sessions.renew(tracked, node.clock())
+        tracked.confirmed = confirmation
+
+    async def _take_lease(
+        self, session: OpenLockSession, confirmation: Confirmation | None, *more: Command
+    ) -> None:
         """Attach the lease to this node, in one write with further commands."""
+        node = self._node
         lease_id = session_of(session.id)
         lease_ms = LEASE_TTLS * session.ttl_ms
-        attach = Attach(lease_id, self._node.name, ttl_ms=lease_ms, grace_ms=lease_ms)
+        attach = Attach(lease_id, node.name, ttl_ms=lease_ms, grace_ms=lease_ms)
         done = await self._registry.write([attach, *more])
 
         attachment = Attachment(unwrap(done.outcomes[0]))
-        self._node.track_session(lease_id, attachment, lease_ms, lease_ms, None)
+        tracked = node.track_session(lease_id, attachment, lease_ms, lease_ms, None)
+        tracked.confirmed = confirmation
+        if isinstance(done.outcomes[-1], Refused):
+            await end_if_unused(node, lease_id, attachment)
         unwrap(done.outcomes[-1])
 
     async def _turn_of(self, session: OpenLockSession) -> None:
@@ -168,6 +189,13 @@ class LockOperations:
                 "still be running."
             )
         return "Another program is next in its queue."
+
+
+def _continues(previous: Confirmation | None, current: Confirmation, now_ns: int) -> bool:
+    """Return True if no other node can have found this one lost since a confirmation."""
+    if previous is None or previous.presence != current.presence:
+        return False
+    return now_ns - previous.arrived_ns <= GAP_NS
 
 
 def _session_for(request: LockRequest) -> OpenLockSession:

@@ -26,7 +26,7 @@ of the stall, because the node could not receive renewals (Lifeguard, Dadgar et 
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from waypost._base.protocol.native.commands import Command, Expire, Suspect
 from waypost._base.protocol.native.wire import PINGS_PER_LEASE
@@ -101,11 +101,19 @@ class SuspectState(PortEvidence):
     on_death: Callable[[], None] | None = None
 
 
+class Confirmation(NamedTuple):
+    """A request about a native lock that this node has confirmed."""
+
+    arrived_ns: int
+    presence: int  # The result of `Engine.presence`.
+
+
 class TrackedSession:
     """The lease state of a session that is attached to this node."""
 
     __slots__ = (
         "attachment",
+        "confirmed",
         "connection",
         "due_ns",
         "grace_ns",
@@ -134,6 +142,7 @@ class TrackedSession:
         self.suspect: SuspectState | None = None
 
         self.origin = ""  # The client's address, which determines the addresses that may be tested.
+        self.confirmed: Confirmation | None = None  # The latest one, for a native lock's lease.
 
 
 def mark_suspect(tracked: TrackedSession) -> SuspectState:

@@ -23,10 +23,12 @@ from waypost._base.protocol.native.commands import (
 from waypost._consensus.core.contract import FOREVER
 from waypost._server.catalog.eviction import HOLD_MS
 from waypost._server.catalog.instances.sessions import report_of_silence
+from waypost._server.catalog.keys.lock_sessions import is_native_lease
 from waypost._server.catalog.state import Applied
 from waypost._server.catalog.tables.sessions import Session
 from waypost._server.registry.sessions.leases import Reconciler, TrackedSessions
-from waypost._server.registry.sessions.lost_nodes import LostNodes, NodeSessions
+from waypost._server.registry.sessions.lost_locks import GAP_NS, LostLocks
+from waypost._server.registry.sessions.lost_nodes import LOOK_NS, LostNodes, NodeSessions
 from waypost._server.registry.sessions.sweeper import Sweeper
 from waypost._server.registry.writes.queue import WriteQueue
 from waypost.errors import WaypostError
@@ -59,20 +61,22 @@ class Liveness:
         clock: Callable[[], int],
         *,
         is_cut_off: Callable[[], bool],
+        age_ms: Callable[[], int],
         last_contact_ns: Callable[[str], int],
         move_clients: Callable[[], None],
         hold_ms: int = HOLD_MS,
     ) -> None:
         """Create the object.
 
-        ``clock`` returns monotonic nanoseconds. ``last_contact_ns`` returns the time of the last
-        message from a named node, or 0. ``hold_ms`` is the longest time for which a suspect
-        instance is kept.
+        ``clock`` returns monotonic nanoseconds. ``age_ms`` returns the time since this node was
+        last known to be up to date. ``last_contact_ns`` returns the time of the last message from
+        a named node, or 0. ``hold_ms`` is the longest time for which a suspect instance is kept.
         """
         self._name = name
         self._writes = writes
         self._clock = clock
         self._is_cut_off = is_cut_off
+        self._age_ms = age_ms
         self._is_stopping = False
 
         # The proposals without an outcome. Repeating them would only slow down a slow log.
@@ -85,7 +89,10 @@ class Liveness:
         self.evicted_count = 0  # The number of instances that this node has evicted.
 
         nodes = NodeSessions(self._node_names, self._sessions_of, self._count_of, last_contact_ns)
-        self._lost_nodes = LostNodes(name, nodes, self._propose, self.build_report)
+        self._lost_nodes = LostNodes(name, nodes, self._propose, self.report_for_lost_node)
+        self.lost_locks = LostLocks()
+        self._locks_checked_ns = 0
+        self._not_leading_ns = 0  # The latest check at which this node was not the leader.
 
         # Whether `tick` has seen a loss of the quorum that `end_outage` has not yet ended.
         self._was_cut_off = False
@@ -116,6 +123,7 @@ class Liveness:
         own = self._sessions_of(self._name)
         self._sweeper.stop()  # Its pass may be reading a catalog that has been replaced.
         self._reconciler.reconcile_all(self._writes.catalog.sessions.find, own, now_ns)
+        self.lost_locks.reload(self._writes.catalog, now_ns)
 
         # Also adopt the silences that the catalog has already recorded for these sessions.
         services = self._writes.catalog.services
@@ -130,9 +138,19 @@ class Liveness:
         """Return the command that reports a suspect session, unless the catalog already knows."""
         return report_of_silence(self._writes.catalog, session, attachment, silent_ms)
 
+    def report_for_lost_node(
+        self, session: SessionId, attachment: Attachment, silent_ms: int
+    ) -> Suspect | Expire | None:
+        """Like ``build_report``, but leave the leases of native locks to ``lost_locks``."""
+        if is_native_lease(self._writes.catalog, session):
+            return None
+        return self.build_report(session, attachment, silent_ms)
+
     def on_applied(self, applied: Applied) -> None:
         """Update the tracked sessions after a log entry has been applied."""
         self.sessions.mark_unchecked(applied.reattached)
+        if applied.reattached:
+            self.lost_locks.update(self._writes.catalog, applied.reattached, self._clock())
         for report in applied.suspected:
             session = self._writes.catalog.sessions.find(report.session)
             if session is not None and session.attachment == report.attachment:
@@ -166,6 +184,9 @@ class Liveness:
         # If the quorum is lost, redirect at once, as if the last redirect was at time 0.
         self._next_redirect_ns = _REDIRECT_INTERVAL_NS
         self.sessions.tick(now_ns)
+        if now_ns - self._locks_checked_ns >= LOOK_NS:
+            self._locks_checked_ns = now_ns
+            self._check_locks(now_ns)
 
         # Only the leader can append to the log. With the etcd engine, every node can.
         if writes.can_append:
@@ -179,6 +200,26 @@ class Liveness:
             self._sweeper.tick(catalog, writes.cluster_ms(now_ns), serving_ms)
         else:
             self._sweeper.stop()
+
+    def _check_locks(self, now_ns: int) -> None:
+        """Set the deadlines of the native locks on silent nodes, and expire those that are due."""
+        # With etcd, there is no leader, and ``engine.etcd.expirer`` sets the deadlines.
+        if self._writes.can_append and self._writes.leader_nid:
+            # A silence proves something only up to the time at which this node surely led.
+            led_ns = now_ns - (self._age_ms() + 1) * 1_000_000
+            others = (name for name in self._node_names() if name != self._name)
+            lost = {name for name in others if led_ns - self._silent_since_ns(name) > GAP_NS}
+            for lease in self.lost_locks.without_deadline(lost):
+                lease.count_from(self._silent_since_ns(lease.session.node))
+        else:
+            self._not_leading_ns = now_ns
+
+        if self._writes.can_append:
+            for command in self.lost_locks.due(now_ns):
+                self._propose(command)
+
+    def _silent_since_ns(self, name: str) -> int:
+        return max(self._lost_nodes.silent_since_ns(name), self._not_leading_ns)
 
     def next_due_ns(self, now_ns: int) -> int:
         """Return the time of the next ``tick`` that must not wait for the node's periodic work."""

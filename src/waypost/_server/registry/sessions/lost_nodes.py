@@ -134,11 +134,11 @@ class LostNodes:
     def stalled(self, for_ns: int, now_ns: int) -> None:
         """Extend all timeouts by the time for which the event loop was blocked."""
         self._extended_ns = {
-            name: min(now_ns, self._silent_since_ns(name) + for_ns) for name in self._nodes.names()
+            name: min(now_ns, self.silent_since_ns(name) + for_ns) for name in self._nodes.names()
         }
         self._lost.clear()
 
-    def _silent_since_ns(self, name: str) -> int:
+    def silent_since_ns(self, name: str) -> int:
         """Return the time of the last contact with a node, moved later by ``begin`` and stalls."""
         last_contact_ns = self._nodes.last_contact_ns(name)
         return max(last_contact_ns, self._since_ns, self._extended_ns.get(name, 0))
@@ -153,7 +153,7 @@ class LostNodes:
             if name == self._me:
                 continue
 
-            silent_since_ns = self._silent_since_ns(name)
+            silent_since_ns = self.silent_since_ns(name)
             if now_ns - silent_since_ns < SILENT_NS:
                 self._lost.pop(name, None)
                 self._migrations.pop(name, None)
