@@ -22,5 +22,9 @@ _LATER_REQUESTS = (
     wire.AGENT_ENTRIES,
     wire.AGENT_ACCOUNT,
     wire.STANDING,
+    wire.LOCK,
+    wire.READ_KEYS,
+    wire.WRITE_KEYS,
+    wire.WATCH_KEYS,
 )
 REQUEST_KINDS = sorted(k for k in FRAME_KINDS.values() if k < wire.WELCOME or k in _LATER_REQUESTS)

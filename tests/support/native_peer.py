@@ -48,6 +48,10 @@ RESPONSES = {
     wire.AGENT_ENTRIES: {wire.PIECE},
     wire.AGENT_ACCOUNT: {wire.PIECE},
     wire.AGENT_DNS: {wire.PIECE},
+    wire.LOCK: {wire.PIECE},
+    wire.READ_KEYS: {wire.PIECE},
+    wire.WRITE_KEYS: {wire.OUTCOMES},
+    wire.WATCH_KEYS: {wire.KEY_CHANGES},
     wire.PING: {wire.PONG},
 }
 """The kinds of frames with which a node may respond to each request, besides FAULT."""

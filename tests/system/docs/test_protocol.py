@@ -27,6 +27,8 @@ from waypost._base.protocol.native import (
     commands,
     configuration,
     declarations,
+    keys,
+    locks,
     provider_wire,
     wire,
 )
@@ -46,6 +48,8 @@ MESSAGES = (
     agent_wire,
     provider_wire,
     configuration,
+    keys,
+    locks,
     mutual_tls,
     readiness,
     rollouts,
@@ -163,7 +167,7 @@ def test_every_kind_is_documented_with_its_responses() -> None:
     assert {name: number for name, (number, _) in documented.items()} == FRAME_KINDS
     names = {number: name for name, number in FRAME_KINDS.items()}
     for request, responses in RESPONSES.items():
-        listed = set(re.findall(r"[A-Z]+", documented[names[request]][1]))
+        listed = set(re.findall(r"[A-Z_]+", documented[names[request]][1]))
         assert listed == {names[response] for response in responses}
     for request in WITHOUT_RESPONSE:
         assert documented[names[request]][1] == ""
@@ -191,7 +195,7 @@ def test_documented_limits_match_the_code() -> None:
         requester,
         model,
         deduplication,
-        deduplication,
+        keys,
         wire,
         _limits,
     ):

@@ -45,7 +45,7 @@ from waypost._compat.xds.resources import IN_ORDER
 from waypost._server.api.dns import names as dns
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance, LoadReport, Query
-from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
+from waypost.model._limits import COMMANDS_PER_WRITE_MAX, NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 
 GRANTS: dict[str, Any] = {
     "register": ("odd*",),
@@ -395,6 +395,13 @@ _RESULTS = [
     ReportCheck("orders", f"{ID}@{NODE}", node, CHECK, "critical", TEXT) for node in ("", "odd")
 ] + [ReportCheck("", "", NODE, "serfHealth", "critical")]
 NATIVE: dict[int, list[object]] = {
+    wire.READ_KEYS: [("/odd/", True), ("/", True), (HUGE,)],
+    wire.WRITE_KEYS: [
+        [(f"/odd/{number}", b"") for number in range(COMMANDS_PER_WRITE_MAX)],
+        [("/odd/large", bytes(VALUE_BYTES_MAX)), ("/orders/a", None), (HUGE, b"", NUMBER_MAX)],
+    ],
+    wire.WATCH_KEYS: ["/odd/", "/", HUGE],
+    wire.LOCK: [("acquire", key, bytes(10), 60_000) for key in ("/odd/lock", "/orders/a", HUGE)],
     wire.HELLO: [wire.Hello(NUMBER_MAX, TEXT, "orders")],
     wire.WRITE: [[Deregister("odd", "gone")] * 1_000],
     wire.ATTACH: [provider_wire.AttachSession("orders", 86_400_000, 86_400_000)],

@@ -241,6 +241,8 @@ def _native_reads(side: Side) -> dict[str, list[object]]:
         "BACKUP": ["begin"],
         "APPLICATION": [f"{side.mark}-shop"],
         "AGENT_ENTRIES": [f"{side.mark}-machine"],
+        "READ_KEYS": [(f"{side.namespace}/{side.mark}-key",), (f"{side.namespace}/", True)],
+        "WATCH_KEYS": [f"{side.namespace}/"],
     }
 
 
@@ -248,6 +250,7 @@ NOT_NATIVE_READS = {
     *("HELLO", "LOGIN", "PING", "PONG", "UNWATCH", "SEEN", "CHOICE", "SIGN", "STANDING"),
     *("WRITE", "ATTACH", "DETACH", "DRAIN", "VERIFY", "LOAD", "TRAFFIC", "ATTEMPTS"),
     *("AGENT_REPORT", "AGENT_RESULTS", "AGENT_ACCOUNT", "AGENT_DNS", "AGENT_TUNNEL"),
+    *("WRITE_KEYS", "LOCK"),
     "ADMISSION",  # An instance must know its permitted callers, from any namespace.
 }
 

@@ -24,6 +24,7 @@ from waypost._base.protocol.native.keys import KeyWrite, decode_key_changes
 from waypost._client.keys import prefix_watch
 from waypost._client.registry import core_of
 from waypost._server.api.native import key_requests
+from waypost._server.catalog.tables.keys import Pair
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.features.keys import feeds
 
@@ -57,7 +58,7 @@ def texts(keys: tuple[waypost.Key, ...]) -> dict[str, str]:
 
 async def change(watch: waypost.KeyWatch) -> tuple[str, str | None]:
     name, key = await anext(watch)
-    return name, key and key.text
+    return name, None if key is None else key.text
 
 
 async def write(peer: Peer, frame_id: int, *writes: KeyWrite) -> list[Outcome]:
@@ -237,6 +238,22 @@ async def test_node_sends_only_changes_and_queues_none_for_a_slow_reader(
         assert await event() == (True, [b"3", b"a"])
 
 
+async def test_watch_finds_the_changes_of_a_replaced_catalog(
+    node: LocalServer, shop: waypost.Registry
+) -> None:
+    await shop.put_key("shop/a", "1")
+    watch = shop.watch_keys("shop/")
+    assert await change(watch) == ("shop/a", "1")
+
+    catalog = node.node.catalog
+    catalog.keys.drop("/shop/a", catalog.revision)
+    catalog.keys.put(Pair("/shop/b", b"2", 0, 0, "", catalog.revision, catalog.revision))
+    node.node.observers.restored(catalog, catalog)
+
+    assert [await change(watch), await change(watch)] == [("shop/a", None), ("shop/b", "2")]
+
+
+@pytest.mark.grants("keys")
 async def test_watch_continues_on_another_node(tmp_path: Path) -> None:
     async with Cluster(tmp_path) as cluster:
         await cluster.start()
@@ -362,6 +379,7 @@ async def test_settings_end_and_return_with_their_grant(
     assert settings == {"a": SECRET}
 
 
+@pytest.mark.grants("keys")
 async def test_settings_outlast_a_blank_registry_until_its_first_key() -> None:
     async with running_server(http_port=None) as old, waypost.connect(old.native_address) as client:
         await client.put_key("a", "1")

@@ -31,6 +31,7 @@ REQUESTS: dict[int, set[str]] = {
     # These requests are filtered, concern only the connection, or are authorized per command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},
     **{kind: {ANYTHING} for kind in (wire.WRITE, wire.ATTACH, wire.DETACH, wire.ROLLOUT)},
+    **{kind: {ANYTHING} for kind in (wire.READ_KEYS, wire.WRITE_KEYS, wire.WATCH_KEYS, wire.LOCK)},
     **{
         kind: {ANYTHING}
         for kind in (wire.INSPECT, wire.CHOICE, wire.UNWATCH, wire.SEEN, wire.PING, wire.PONG)
