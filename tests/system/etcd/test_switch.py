@@ -9,12 +9,14 @@ import pytest
 
 from tests.support.clusters import Cluster
 from tests.support.etcd import EtcdServer, etcd_epoch
+from tests.support.locks import Contender
 from tests.support.nodes import LocalServer
 from tests.support.ports import free_port, free_ports
 from tests.support.waiting import wait_until
 from tests.system.etcd.nodes import credentials_of, diskless
 from waypost._base.protocol.native.admin_wire import ClusterRequest
 from waypost._base.protocol.native.commands import Register, encode_part
+from waypost._base.protocol.versions import NEWEST
 from waypost._server.cluster.disaster_recovery import force, plan
 from waypost._server.engine.etcd.registry_setup import create_registry
 from waypost._server.etcd_client import client as etcd_client
@@ -101,6 +103,25 @@ async def test_revisions_continue_into_etcd_and_back(
         return sorted(key.rsplit(b"/", 1)[1] for key in keys) == [b"current", b"init", b"seal"]
 
     await wait_until(has_only_markers)
+
+
+async def test_lock_survives_a_switch_to_etcd_and_back(
+    cluster: Cluster, settings: EtcdSettings
+) -> None:
+    server = cluster.up[await follower_of(cluster)]
+    holder = Contender(ttl_s=60)
+    await wait_until(lambda: server.node.catalog.version == NEWEST)
+    token = await holder.send(server, "acquire")
+
+    for engine in "etcd", "raft":
+        await holder.send(server, "renew")
+        (before,) = server.node.catalog.sessions
+        await switch(server, engine, settings)
+        await register(cluster, server.node.name, engine)
+
+        assert await holder.send(server, "renew") == token
+        (after,) = server.node.catalog.sessions
+        assert after.attachment > before.attachment
 
 
 async def test_switch_rejects_only_the_prefix_of_another_registry(

@@ -148,7 +148,7 @@ class EtcdEpoch:
             await cancel_all([self._task])
         await self.etcd_log.stop()
         self.is_over = True
-        await self.node_leases.stop()
+        await self.node_leases.stop(is_sealed=self.etcd_log.is_sealed)
 
     def _list_members(self) -> dict[int, Peer]:
         """Return the epoch's stored members and the nodes that hold a lease, by node id."""

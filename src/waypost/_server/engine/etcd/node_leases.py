@@ -101,9 +101,16 @@ class NodeLeases:
         """Read the names of the nodes that may just have confirmed a native lock."""
         keys = self._keys
         response = await self._client.snapshot_of(
-            [rpc.get(keys.alive, keys.alive_end), rpc.get(keys.stopped, end_of(keys.stopped))]
+            [
+                rpc.get(keys.alive, keys.alive_end),
+                rpc.get(keys.stopped, end_of(keys.stopped)),
+                rpc.get(keys.seal),
+            ]
         )
-        living, stopped = response.ranges
+        living, stopped, seal = response.ranges
+        if seal.kvs:  # The nodes leave such an epoch without being lost.
+            raise Unavailable("The cluster has switched to a new log. Retry in a moment.")
+
         stopped_names = {kv.key.removeprefix(keys.stopped).decode() for kv in stopped.kvs}
         return stopped_names | {self._name(kv.key) for kv in living.kvs}
 
@@ -133,13 +140,13 @@ class NodeLeases:
                 await asyncio.sleep(_RETRY_S)
         self.tasks = [asyncio.create_task(part) for part in (self._keep_renewing(), self._follow())]
 
-    async def stop(self) -> None:
+    async def stop(self, *, is_sealed: bool) -> None:
         """Revoke the lease, so that the other nodes see this node leave immediately."""
         await cancel_all(self.tasks)
         self._lasts_until_ns = 0
         if self._lease:
             try:
-                if self._clock() < self._promised_until_ns:
+                if self._clock() < self._promised_until_ns and not is_sealed:
                     key = self._keys.stopped + self._node.encode()
                     lease = await self._client.grant(LEASE_S)
                     await self._client.txn([], [rpc.put(key, b"", lease=lease)])

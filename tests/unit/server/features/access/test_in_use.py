@@ -13,6 +13,7 @@ import waypost
 from tests.support.clusters import Cluster
 from tests.support.dns_client import DnsClient
 from tests.support.extensions import marks_for
+from tests.support.locks import Contender
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import (
     administer,
@@ -24,6 +25,7 @@ from tests.support.secured import (
 )
 from tests.support.waiting import wait_until
 from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._client.admin import request_configuration
@@ -88,6 +90,17 @@ async def test_provider_of_a_stopped_node_counts(cluster: Cluster) -> None:
             await administer(a, "rotate", "web", sha256=sha256_of("new"))
         with pytest.raises(Rejected, match="register 'web'"):
             await grant(a, "web", resolve=("*",))
+
+
+async def test_lock_of_a_disconnected_holder_protects_the_grant_for_its_key(server: Server) -> None:
+    request = Contender("/shop/report").request("acquire")
+    async with connected(server, await allow(server, "web", keys=("shop/", "other/"))) as peer:
+        await peer.receive(wire.PIECE, peer.request(wire.LOCK, request))
+    await wait_until(lambda: not server.native.connections)
+
+    await grant(server, "web", keys=("shop/",))
+    with pytest.raises(Rejected, match=r"has instances or locks .*shop/report"):
+        await grant(server, "web", keys=("other/",))
 
 
 async def test_diff_shows_why_a_rename_is_refused(server: Server) -> None:
