@@ -20,7 +20,7 @@ import msgspec
 
 from waypost._base.protocol.native import provider_wire, wire
 from waypost._base.protocol.native.commands import ClientCommand, Outcome, cost_of
-from waypost._base.protocol.native.keys import KeyWrite
+from waypost._base.protocol.native.keys import KEY_WRITES_MAX, KeyWrite
 from waypost._base.protocol.native.wire import RESEND_MAX_S, WRITES_PER_CLIENT
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection, error_of
@@ -39,6 +39,8 @@ from waypost.model._limits import COMMANDS_PER_WRITE_MAX, REQUEST_BYTES_MAX
 
 # The number of bytes reserved for the frame header and array header in a batch.
 _HEAD_BYTES: Final = 16
+
+_KEY_WRITE_COST: Final = COMMANDS_PER_WRITE_MAX // KEY_WRITES_MAX
 
 _UNKNOWN_OUTCOME: Final = (
     "The write may still be applied, so check the current state before retrying."
@@ -214,7 +216,7 @@ class WriteSender:
         """Queue a command for the next batch, and return a future for its outcome."""
         future: asyncio.Future[Written] = self._loop.create_future()
         if isinstance(command, KeyWrite):
-            self._window.put(wire.encode(command), future, kind=wire.WRITE_KEYS)
+            self._window.put(wire.encode(command), future, _KEY_WRITE_COST, wire.WRITE_KEYS)
         else:
             self._window.put(wire.encode(command), future, cost_of(command))
         self._flush_soon()

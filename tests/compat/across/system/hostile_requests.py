@@ -38,6 +38,7 @@ from waypost._base.protocol.native.commands import (
     SetRouting,
 )
 from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.keys import KEY_WRITES_MAX
 from waypost._base.protocol.native.standing import StandingRequest
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rules import Rollout, RoutingRule
@@ -45,7 +46,7 @@ from waypost._compat.xds.resources import IN_ORDER
 from waypost._server.api.dns import names as dns
 from waypost._server.api.rest.routes import OPERATIONS
 from waypost.model import Instance, LoadReport, Query
-from waypost.model._limits import COMMANDS_PER_WRITE_MAX, NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
+from waypost.model._limits import NUMBER_MAX, TAGS_MAX, VALUE_BYTES_MAX
 
 GRANTS: dict[str, Any] = {
     "register": ("odd*",),
@@ -397,7 +398,7 @@ _RESULTS = [
 NATIVE: dict[int, list[object]] = {
     wire.READ_KEYS: [("/odd/", True), ("/", True), (HUGE,)],
     wire.WRITE_KEYS: [
-        [(f"/odd/{number}", b"") for number in range(COMMANDS_PER_WRITE_MAX)],
+        [(f"/odd/{number}", b"") for number in range(KEY_WRITES_MAX)],
         [("/odd/large", bytes(VALUE_BYTES_MAX)), ("/orders/a", None), (HUGE, b"", NUMBER_MAX)],
     ],
     wire.WATCH_KEYS: ["/odd/", "/", HUGE],

@@ -20,7 +20,7 @@ from tests.support.waiting import wait_until
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.native import provider_wire, wire
 from waypost._base.protocol.native.commands import Outcome, Refused
-from waypost._base.protocol.native.keys import KeyWrite, decode_key_changes
+from waypost._base.protocol.native.keys import KEY_WRITES_MAX, KeyWrite, decode_key_changes
 from waypost._client.keys import prefix_watch
 from waypost._client.registry import core_of
 from waypost._server.api.native import key_requests
@@ -138,6 +138,17 @@ async def test_refused_write_fails_no_other(shop: waypost.Registry) -> None:
 
     assert [type(result) for result in results] == [type(None), *[waypost.Denied] * 2, type(None)]
     assert texts(await shop.keys("shop/")) == {"shop/a": "1", "shop/b": "3"}
+
+
+async def test_many_writes_are_split_into_frames(shop: waypost.Registry) -> None:
+    names = [f"shop/{number}" for number in range(KEY_WRITES_MAX + 1)]
+
+    async def at_once() -> None:
+        await asyncio.gather(*(shop.put_key(name, "", revision=0) for name in names))
+
+    await core_of(shop)._client_loop.run(at_once())
+
+    assert [key.name for key in await shop.keys("shop/")] == sorted(names)
 
 
 async def test_full_store_counts_the_earlier_writes_of_a_frame(node: LocalServer) -> None:

@@ -13,6 +13,9 @@ from waypost.errors import Invalid, Rejected, repr_without
 from waypost.model import Revision
 from waypost.model._limits import NUMBER_MAX, VALUE_BYTES_MAX
 
+# The most writes in one frame. The node checks and applies them without a pause.
+KEY_WRITES_MAX: Final = 256
+
 # The limits of one read of a prefix, which is encoded in one step.
 READ_KEYS_MAX: Final = 100_000
 READ_BYTES_MAX: Final = 16 << 20

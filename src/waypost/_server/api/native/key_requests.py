@@ -18,6 +18,7 @@ from waypost._base.protocol.native.commands import (
     encode_part,
 )
 from waypost._base.protocol.native.keys import (
+    KEY_WRITES_MAX,
     READ_BYTES_MAX,
     READ_KEYS_MAX,
     Key,
@@ -33,7 +34,6 @@ from waypost._server.registry.auth.connections import NATIVE
 from waypost._server.registry.auth.principals import using_principal
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Invalid, WaypostError
-from waypost.model._limits import COMMANDS_PER_WRITE_MAX
 
 # A command without an effect, whose outcome is 0. It takes the place of a refused one. A repeated
 # write gets the outcomes of its first attempt, so the positions must not depend on the refusals.
@@ -75,9 +75,9 @@ def write(requester: Requester, frame_id: int, body: bytes, client: str) -> None
     node = requester.node
     principal = requester.principal
     writes = decode_key_writes(body)
-    if not 0 < len(writes) <= COMMANDS_PER_WRITE_MAX:
+    if not 0 < len(writes) <= KEY_WRITES_MAX:
         raise Invalid(
-            f"The frame has {len(writes)} writes. Send 1 to {COMMANDS_PER_WRITE_MAX} per frame.",
+            f"The frame has {len(writes)} writes. Send 1 to {KEY_WRITES_MAX} per frame.",
             field="commands",
         )
     node.admit("register")
