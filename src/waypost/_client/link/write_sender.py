@@ -235,18 +235,24 @@ class WriteSender:
             except TimeoutError:
                 raise self._channel.unavailable() from None
 
+        # A plain timer costs less than ``asyncio.timeout``, and every put of a key comes here.
         future = self.enqueue(command)
+        timer = self._loop.call_at(deadline, self._time_out, future, timeout_s)
         try:
-            async with asyncio.timeout_at(deadline):
-                # Shield the future from cancellation by the timeout. Canceling the future could
-                # remove the write from the send window before ``_timeout_error`` has inspected it.
-                return await asyncio.shield(future)
-        except TimeoutError:
-            raise self._timeout_error(future, timeout_s) from None
+            return await future
         finally:
-            if future.cancel():
-                self._window.forget(_is_pending)
-                self._flush_soon()  # Dropping the write may have made room for queued commands.
+            timer.cancel()
+            if future.cancelled():
+                self._drop_abandoned()
+
+    def _time_out(self, future: asyncio.Future[Written], timeout_s: float) -> None:
+        if not future.done():
+            future.set_exception(self._timeout_error(future, timeout_s))
+            self._drop_abandoned()
+
+    def _drop_abandoned(self) -> None:
+        self._window.forget(_is_pending)
+        self._flush_soon()  # Dropping a write may have made room for queued commands.
 
     def close(self) -> None:
         """Stop sending, and fail all pending commands."""
