@@ -12,6 +12,7 @@ lazy from rich.text import Text
 import waypost
 from waypost._apps.client_log import log_events, log_warnings
 from waypost._base.protocol.access.key_names import full_key, quoted_key
+from waypost._base.protocol.native.key_list import ListedKey
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, report_failure
 from waypost._cli.options import is_json_chosen
@@ -140,6 +141,47 @@ async def delete(registry: waypost.Registry, name: str, revision: int | None) ->
         {"name": name, "deleted": True}, f"Deleted the key {_quoted(registry, name)}."
     )
     return exits.OK
+
+
+@key.command("list", short_help="List the keys and locks, without their values.")
+@click.argument("prefix", default="")
+@client_command("list the keys")
+async def list_command(registry: waypost.Registry, prefix: str) -> None:
+    """List the keys that start with PREFIX, with their sizes, revisions and lock holders.
+
+    The list has no values, and only the keys of one namespace that your token may read. With
+    --namespace /, those are the keys without a namespace. A lock without a value has no size.
+    """
+    keys = await core_of(registry).list_keys(prefix)
+
+    namespace = core_of(registry).namespace.name
+    notes = [f"These are the keys of the namespace {namespace}."] if namespace else []
+    place = f" under {prefix!r}" if prefix else ""
+    if namespace:
+        place += f" in the namespace {namespace}"
+
+    output.print_list(
+        {"namespace": namespace, "keys": keys},
+        ("NAME", "SIZE", "REVISION", "LOCKED BY"),
+        map(_row, keys),
+        *notes,
+        if_empty=f"There are no keys{place} that you may read.",
+    )
+
+
+def _row(listed: ListedKey) -> tuple[str, str, str, str]:
+    if listed.bytes is None:
+        return listed.name, "-", "-", _holder_text(listed)
+    return listed.name, output.size_text(listed.bytes), str(listed.revision), _holder_text(listed)
+
+
+def _holder_text(listed: ListedKey) -> str:
+    holder = listed.holder
+    if holder is None:
+        return "another program" if listed.is_locked else "-"
+
+    program = holder.name or holder.identity or "a program"
+    return f"{program} on {holder.machine}" if holder.machine else program
 
 
 @key.command(short_help="Print the keys under a prefix, and then their changes.")

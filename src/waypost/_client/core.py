@@ -14,6 +14,7 @@ from waypost._base.os.loop_watchdog import LoopWatchdog
 from waypost._base.os.safe_logging import SafeLogger
 from waypost._base.protocol.native import agent_wire, wire
 from waypost._base.protocol.native.commands import DrainHost, Refused, ServiceCommand
+from waypost._base.protocol.native.key_list import ListedKey
 from waypost._base.protocol.native.programs import ProgramHealth, ProgramList
 from waypost._base.protocol.reports.attempts import AttemptReport, ReportReceipt, decode_receipt
 from waypost._base.protocol.routing.readiness import ReadyRequest, ReadyStatus, decode_ready_status
@@ -106,6 +107,10 @@ class ClientCore(ConsumerCore):
             wire.INSPECT, lambda: replace(request, namespace=self.namespace.name)
         )
         return wire.decode_bytes(body)
+
+    @on_client_loop
+    async def list_keys(self, prefix: str) -> list[ListedKey]:
+        return await self.keys.listed(prefix)
 
     async def programs(self, name: str = "") -> list[ProgramHealth]:
         """Return the visible workers and jobs, or only the one with the given name."""

@@ -8,9 +8,12 @@ from collections.abc import Iterator
 
 import pytest
 
+import waypost
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import WAYPOST, Cli, Result
+from tests.support.waiting import TIMEOUT_S
 from tests.system.cli.secured_site import Site
+from waypost._base.protocol.native.commands import PutKey
 from waypost._base.protocol.versions import V3
 from waypost.model._limits import VALUE_BYTES_MAX
 
@@ -196,3 +199,57 @@ def test_watch_ends_if_it_is_refused(site: Site, shop: str) -> None:
 
     site.server.node.catalog.version = V3
     assert "'waypost cluster upgrade'" in site.cli.spawn("key", "watch", "shop/", server=shop).err
+
+
+# Lists
+
+
+def test_list_shows_readable_keys_and_locks_without_values(site: Site, shop: str) -> None:
+    key(site, "put", "bank/a", "1", by="")
+    site.cli.run("key", "put", "shop/password", SECRET, server=shop)
+    revision = key(site, "get", "shop/password", "--json", by="").json["revision"]
+
+    with (
+        waypost.connect(shop, cache_dir=None, timeout=TIMEOUT_S) as registry,
+        registry.lock("shop/report"),
+    ):
+        listed = site.cli.run("key", "list", server=shop)
+        shown = site.cli.show("key", "list", server=shop)
+
+    password, report = listed.json["keys"]
+    assert password == {
+        "name": "shop/password",
+        "bytes": len(SECRET),
+        "revision": revision,
+        "is_locked": False,
+        "holder": None,
+    }
+    assert (report["name"], report["bytes"], report["revision"]) == ("shop/report", None, 0)
+    assert report["holder"]["identity"] == "shop"
+    assert f" on {report['holder']['machine']}" in shown.out
+    assert SECRET not in listed.out + shown.out
+
+
+def test_list_has_only_its_prefix_and_namespace(site: Site) -> None:
+    for name in "shop/a", "shop/b":
+        key(site, "put", name, "1")
+
+    assert len(key(site, "list", "shop/a").json["keys"]) == 1
+    assert key(site, "list", "--namespace", "staging", by="").json["keys"] == []
+
+
+def test_list_escapes_a_name_from_another_api(cli: Cli) -> None:
+    with server_in_thread(http_port=None) as thread:
+        put = PutKey("/shop/\x1b]0;title\x07", b"")
+        thread.submit(thread.server.registry.write_as_node([put])).result()
+
+        shown = cli.show("key", "list", server=thread.server.native_address)
+
+    assert "title" in shown.out
+    assert "\x1b" not in shown.out
+
+
+def test_list_needs_cluster_version_4(site: Site) -> None:
+    site.server.node.catalog.version = V3
+
+    assert "'waypost cluster upgrade'" in key(site, "list").err

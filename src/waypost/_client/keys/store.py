@@ -2,10 +2,13 @@
 
 import asyncio
 
+import msgspec
+
 from waypost._base.os.client_thread import client_loop_of
 from waypost._base.protocol.access.key_names import full_key
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.commands import Refused
+from waypost._base.protocol.native.key_list import ListedKey
 from waypost._base.protocol.native.keys import Key, KeyRead, KeyWrite, decode_keys, validate_value
 from waypost._client.consumer.consumer_core import ConsumerCore
 from waypost._client.keys.names import require_keys, validate_name
@@ -35,6 +38,13 @@ class KeyStore:
         validate_name(name, is_prefix=is_prefix)
         request = KeyRead(await self._full_name(name), is_prefix)
         return decode_keys(await self._requests.send(wire.READ_KEYS, lambda: request))
+
+    async def listed(self, prefix: str) -> list[ListedKey]:
+        """Describe the readable keys and locks under a prefix, without their values."""
+        validate_name(prefix, is_prefix=True)
+        request = wire.Inspect("key_list", prefix=await self._full_name(prefix))
+        body = wire.decode_bytes(await self._requests.send(wire.INSPECT, lambda: request))
+        return msgspec.json.decode(body, type=list[ListedKey])
 
     async def write(self, name: str, value: bytes | None, revision: Revision | None) -> None:
         """Set a key, or delete it if ``value`` is None."""

@@ -411,6 +411,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "history",
         "services",
         "keys",
+        "key_list",
         "overrides",
         "splits",
         "rollouts",
@@ -431,7 +432,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
     before: Revision = 0
     limit: int = 20
     site: str = ""  # The site whose services a `services` request lists.
-    prefix: str = ""  # The prefix of the keys that a `keys` request returns.
+    prefix: str = ""  # The full prefix of the keys that `keys` or `key_list` returns.
     min_revision: Revision = 0  # For `splits`, the latest revision that the client has seen.
 
     # The namespace to which a `search`, or a `history` of all services, is limited, if any.

@@ -13,6 +13,7 @@ from waypost._server.api.native.requester import Requester, within_limits
 from waypost._server.features.container import Features
 from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.diagnostics.search import search
+from waypost._server.features.keys.listing import list_keys
 from waypost._server.features.rollouts.readiness import readiness_of
 from waypost._server.registry.auth.principals import PRINCIPAL
 from waypost._server.registry.auth.token_expiry import left_ms
@@ -117,6 +118,8 @@ async def _document_of(request: wire.Inspect, features: Features, reads: ReadVie
             return await reads.at_site(request.site).list_from()
         case "keys":
             return await _texts_under(request.prefix, features, reads)
+        case "key_list":
+            return await list_keys(request.prefix, features.keys, reads)
         case "overrides":
             return await features.overrides.listed(request.service)
         case "splits":

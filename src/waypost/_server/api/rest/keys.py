@@ -7,13 +7,13 @@ import msgspec
 
 from waypost._base.protocol.access.key_names import full_key, quoted_key, short_key
 from waypost._base.protocol.native.commands import DropKey, PutKey
+from waypost._base.protocol.native.key_list import LockHolder
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.console_handlers import LISTED_MAX
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.catalog.tables.keys import Pair
-from waypost._server.features.keys.operations import LockHolder
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
 from waypost.model import Revision, validate_namespace

@@ -9,8 +9,6 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from itertools import chain
 from typing import Final, assert_never
 
-import msgspec
-
 from waypost._base.protocol.access.identities import ANY_NAMESPACE, Identity, key_patterns
 from waypost._base.protocol.access.key_names import (
     full_key,
@@ -39,6 +37,7 @@ from waypost._base.protocol.native.commands import (
     ReadKey,
     Transact,
 )
+from waypost._base.protocol.native.key_list import LockHolder
 from waypost._base.protocol.native.keys import validate_value
 from waypost._base.protocol.versioned import require_version
 from waypost._base.protocol.versions import V4
@@ -79,17 +78,6 @@ class Full(Rejected):
     """The key-value store has reached its size limit."""
 
 
-class LockHolder(msgspec.Struct, frozen=True):
-    """The lock session that holds a key."""
-
-    name: str
-    """The name that the client gave the lock session, which may be empty."""
-    identity: str
-    """The identity that opened the lock session, which is empty if the client had no token."""
-    machine: str
-    """The machine that the client named, or else that of the agent or node that it used."""
-
-
 class KeyOperations:
     def __init__(self, registry: NodeRegistry) -> None:
         self._registry = registry
@@ -127,6 +115,12 @@ class KeyOperations:
         principal = PRINCIPAL.get()
         require_read(principal, ReadKey(key, is_prefix))
         self._note(principal, "read-key", key)
+
+    async def admit_listing(self, prefix: str) -> None:
+        """Log a native client's listing, and catch up with the writes that it may know of."""
+        await self._node.barrier()
+        self._require_native_keys()
+        self.note_prefix_read(prefix)
 
     def admit_writes(self, commands: Sequence[PutKey | DropKey]) -> dict[int, WaypostError]:
         """Check a native client's unrelated writes, and return the refusals by position."""
