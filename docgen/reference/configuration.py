@@ -51,6 +51,7 @@ VARIABLES = {
         "",
         "The default version of a registration, and of `waypost ready`.",
     ),
+    "WAYPOST_LOCK_TOKEN": ("", "The fencing token, which `waypost lock` sets for its command."),
     "WAYPOST_SERVICE": (
         "The registered service, or the program's name",
         "The name of this process in the dependency graph.",

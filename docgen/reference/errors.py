@@ -41,7 +41,7 @@ def page() -> Iterator[str]:
         ("Code", "Meaning"),
         ((number, prose(text)) for number, text in _EXIT_CODE.findall(exits.__doc__ or "")),
     )
-    yield "`waypost run -- CMD` exits with the exit code of `CMD`."
+    yield "`waypost run -- CMD` and `waypost lock NAME -- CMD` exit with the exit code of `CMD`."
 
 
 def _kinds(*modules: ModuleType) -> list[type[WaypostError]]:
