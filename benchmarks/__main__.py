@@ -7,6 +7,7 @@ deployed  secured clusters compared with an earlier commit, etcd and Consul
 fleet     thousands of secured clients: their cost, the failure of a node, and learners
           (has its own options; see ``python -m benchmarks fleet --help``)
 quiet     three mostly idle nodes, single writes and a restart, compared with etcd
+keys      puts, watches and a lock on three nodes, compared with etcd (requires Go)
 capacity  the CPU time and memory of an instance, a request, a watch and a check on a secured node
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
@@ -53,6 +54,7 @@ NAMES = (
     "deployed",
     "fleet",
     "quiet",
+    "keys",
     "capacity",
     "etcd",
     "cluster",

@@ -30,8 +30,15 @@ def print_table(results: dict[str, list[Figures]], targets: Targets) -> bool:
     return is_met
 
 
-def format_comparison(results: dict[str, list[Figures]], targets: Targets) -> tuple[str, bool]:
-    """Return a table of each side's rounds, and whether all targets are met."""
+def format_comparison(
+    results: dict[str, list[Figures]], targets: Targets, minimums: Targets | None = None
+) -> tuple[str, bool]:
+    """Return a table of each side's rounds, and whether all targets are met.
+
+    ``minimums`` are the targets of rates, and have the lowest acceptable ratio instead.
+    """
+    minimums = minimums or {}
+    targets = targets | minimums
     lines = [["", *results, "Target"], ["---", *["---:"] * len(results), "---"]]
     is_met = True
     for title in results[OURS][0]:
@@ -47,9 +54,10 @@ def format_comparison(results: dict[str, list[Figures]], targets: Targets) -> tu
             cells[-1] += f"<br>ratio {format_median(ratios, '{:.2f}'.format)}"
             if title in targets and targets[title][0] == side:
                 limit = targets[title][1]
-                is_met &= ratio <= limit
-                verdict = f"≤ {limit:g} \N{MULTIPLICATION SIGN} {side}: "
-                verdict += f"{ratio:.2f}, met" if ratio <= limit else f"**{ratio:.2f}, missed**"
+                sign, meets = ("≥", ratio >= limit) if title in minimums else ("≤", ratio <= limit)
+                is_met &= meets
+                verdict = f"{sign} {limit:g} \N{MULTIPLICATION SIGN} {side}: "
+                verdict += f"{ratio:.2f}, met" if meets else f"**{ratio:.2f}, missed**"
         lines.append([*cells, verdict])
     return markdown(cells[: None if targets else -1] for cells in lines), is_met
 

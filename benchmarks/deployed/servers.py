@@ -165,10 +165,20 @@ def _eventually(attempt: Callable[[], Any], what: str) -> Any:
 
 
 @contextlib.contextmanager
-def waypost(python: str, members: int, *options: str, learners: int = 0) -> Iterator[Server]:
+def waypost(
+    python: str,
+    members: int,
+    *options: str,
+    learners: int = 0,
+    limits: Sequence[str] = tls.HIGH_LIMITS,
+    grants: Sequence[str] = (),
+    instances: int = 10,
+) -> Iterator[Server]:
     """Run a registry that enforces authentication.
 
-    With ``--etcd``, the nodes have no disks, and ``learners`` are further members.
+    With ``--etcd``, the nodes have no disks, and ``learners`` are further members. ``limits`` are
+    options of the nodes, and ``grants`` are further options of the token's ``waypost allow``.
+    The service "orders" gets ``instances`` instances, whose addresses the nodes test.
     """
     has_disk = "--etcd" not in options
     with Processes() as processes:
@@ -182,7 +192,7 @@ def waypost(python: str, members: int, *options: str, learners: int = 0) -> Iter
             init = python, "-m", "waypost", "cluster", "init", *options
             subprocess.run(init, capture_output=True, check=False)
         for node in nodes:
-            node.options += (*secret, *tls.HIGH_LIMITS, "--http-port=0", "--dns-port=0")
+            node.options += (*secret, *limits, "--http-port=0", "--dns-port=0")
             node.options += options
             if has_disk:
                 node.options += ("--data-dir", node.name)
@@ -204,12 +214,12 @@ def waypost(python: str, members: int, *options: str, learners: int = 0) -> Iter
             return done.stdout.strip()
 
         run("secure", "--enforce", *(() if has_disk else ("--anyway",)))  # etcd has no users.
-        connection_string = run("allow", "load", "--register=*", "--resolve=*")
+        connection_string = run("allow", "load", "--register=*", "--resolve=*", *grants)
         token = parse_connection_string(connection_string).token
         status = Endpoint(first.url, token).request("GET", "/api/v1/status")
         leader = next((node for node in nodes if node.name == status["leader"]), first)
         endpoint = Endpoint(leader.url, token)
-        for number in range(10):
+        for number in range(instances):
             endpoint.request("PUT", f"/api/v1/services/orders/instances/i{number}", INSTANCE % 80)
         _require_rejection(endpoint.url, "/api/v1/services/orders/instances/i0", INSTANCE % 80)
         pids = [node.process.pid for node in sorted(nodes, key=lambda node: node is not leader)]

@@ -2,7 +2,6 @@
 
 import os
 import shutil
-import subprocess
 import sys
 import tempfile
 import time
@@ -48,7 +47,8 @@ def measure(
     with tempfile.TemporaryDirectory() as directory:
         if program and shutil.which("go"):
             etcd = f"etcd {etcd_version(program).split()[-1]}"
-            sides[etcd] = partial(_etcd, program, _build_etcd_clients(directory), count)
+            clients = processes.build_go(Path(__file__).with_name("etcd_clients"), directory)
+            sides[etcd] = partial(_etcd, program, clients, count)
             targets[NEW] = etcd, 0.6
         else:
             print("Skipped etcd. Install Go, and set WAYPOST_BENCH_ETCD to the path of etcd.")
@@ -79,12 +79,6 @@ def _waypost(build: Build, count: int) -> Figures:
         processes.waypost_clients(build.python, server.connection_string, count) as clients,
     ):
         return _measure(server.pids[0], clients, count)
-
-
-def _build_etcd_clients(directory: str) -> str:
-    source = shutil.copytree(Path(__file__).with_name("etcd_clients"), Path(directory, "source"))
-    subprocess.run(["go", "build", "-mod=mod", "-o", "../clients", "."], cwd=source, check=True)
-    return f"{directory}/clients"
 
 
 def _etcd(program: str, clients_program: str, count: int) -> Figures:

@@ -6,6 +6,7 @@ prints a line when the command is complete.
 
 import contextlib
 import math
+import shutil
 import subprocess
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -56,6 +57,13 @@ def started(*commands: Sequence[str]) -> Iterator[Clients]:
 def script(python: str, name: str) -> list[str]:
     """Return the command for a script in this directory, whose modules must not be importable."""
     return [python, "-P", str(Path(__file__).with_name(name))]
+
+
+def build_go(source: Path, directory: str) -> str:
+    """Compile a copy of a Go module in ``directory``, and return the path of the program."""
+    copy = shutil.copytree(source, Path(directory, "source"))
+    subprocess.run(["go", "build", "-mod=mod", "-o", "../clients", "."], cwd=copy, check=True)
+    return f"{directory}/clients"
 
 
 def waypost_clients(

@@ -13,6 +13,7 @@ from benchmarks import (
     etcd,
     failover,
     hosting,
+    keys,
     load,
     overload,
     quiet,
@@ -90,6 +91,10 @@ def _dns(rounds: int) -> Pages:
 
 def _quiet(rounds: int) -> Pages:
     return {RESULTS: format_comparison(*quiet.measure(ETCD, _etcd_name(), rounds))[0]}
+
+
+def _keys(rounds: int) -> Pages:
+    return {RESULTS: keys.compare(ETCD, _etcd_name(), rounds)}
 
 
 def _fleet(rounds: int) -> Pages:
@@ -188,6 +193,7 @@ SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "native": (_native, 3),
     "dns": (_dns, 5),
     "quiet": (_quiet, 5),
+    "keys": (_keys, 5),
     "fleet": (_fleet, 3),
     "capacity": (_capacity, 3),
     "calls": (_calls, 3),

@@ -1,0 +1,5 @@
+module clients
+
+go 1.27
+
+require go.etcd.io/etcd/client/v3 v3.7.5
