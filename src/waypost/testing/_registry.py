@@ -102,6 +102,7 @@ class TemporaryRegistry(_Controls):
     silence = _blocking(RegistryController.silence)
     kill = _blocking(RegistryController.kill)
     revive = _blocking(RegistryController.revive)
+    revoke_lock = _blocking(RegistryController.revoke_lock)
 
     @property
     def http_address(self) -> str:
@@ -142,6 +143,7 @@ class AsyncTemporaryRegistry(_Controls):
     silence = _awaited(RegistryController.silence)
     kill = _awaited(RegistryController.kill)
     revive = _awaited(RegistryController.revive)
+    revoke_lock = _awaited(RegistryController.revoke_lock)
 
     async def stop(self) -> None:
         """Stop the registry abruptly, as if it had crashed. Stopping twice has no effect."""

@@ -240,6 +240,35 @@ def test_afterwards():
     assert "3 passed" in output
 
 
+def test_settings_and_locks_from_import_time_start_empty_in_each_test(tmp_path: Path) -> None:
+    output = run_beside_real_registry(
+        tmp_path,
+        """
+import pytest
+import waypost
+
+client = waypost.connect().blocking()
+settings = client.settings("shop/")
+client.put_key("shop/limit", "real")
+assert dict(settings) == {"limit": "real"}
+
+@pytest.mark.parametrize("limit", ["1", "2"])
+def test_follows(waypost_registry, limit):
+    assert dict(settings) == {}
+    client.put_key("shop/limit", limit)
+    assert dict(settings) == {"limit": limit}
+
+    with pytest.raises(waypost.LockLost), client.lock("shop/report", wait=0):
+        waypost_registry.revoke_lock("shop/report")
+
+def test_afterwards():
+    assert dict(settings) == {"limit": "real"}
+""",
+    )
+
+    assert "3 passed" in output
+
+
 def test_client_that_cannot_follow_fails_the_test(tmp_path: Path) -> None:
     output = run_beside_real_registry(
         tmp_path,

@@ -233,6 +233,11 @@ class _Threads:
             self._thread = None
         thread.stop()
 
+    def clients(self) -> list[Client]:
+        """Return the clients that are open in this process."""
+        thread = self._thread
+        return [] if thread is None else list(thread.clients)
+
     def close_all(self) -> None:
         """Close all clients at process exit."""
         thread = self._thread
@@ -264,6 +269,7 @@ class _Threads:
 
 
 _threads = _Threads()
+open_clients: Final = _threads.clients
 close_all_clients: Final = _threads.close_all
 atexit.register(close_all_clients)
 after_fork(_threads.leave_behind)
