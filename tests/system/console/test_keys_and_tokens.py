@@ -1,7 +1,9 @@
 """Tests for the pages "Keys" and "Tokens and audit" in a real browser, on a secured cluster."""
 
 import json
+import re
 import secrets
+import socket
 from base64 import b64encode
 from collections.abc import Iterator
 from typing import Any
@@ -10,6 +12,7 @@ import httpx2
 import pytest
 from playwright.sync_api import Browser, Locator, Page, expect
 
+import waypost
 from tests.support.browser import launched
 from tests.support.process_cluster import ClusterProcesses
 from tests.support.processes import WAYPOST, run_process
@@ -175,6 +178,41 @@ def test_reader_sees_a_whole_value_and_who_holds_its_lock(registry: Registry, pa
     expect(row(page, "jobs/leader")).to_contain_text(holder)
     press(row(page, "jobs/leader"), "View")
     expect(page.locator("dialog textarea")).to_have_value(value)
+
+
+def test_native_lock_is_shown_and_outlasts_its_value(registry: Registry, page: Page) -> None:
+    address = registry.run("allow", "reporter", "--keys", "native/")["waypost"]
+    registry.open(page, "keys?prefix=native/")
+    dialog = page.locator("dialog")
+    report = row(page, "native/report")
+
+    with waypost.connect(address) as client, client.lock("native/report", ttl=60):
+        page.reload()
+        expect(report).to_contain_text("Lock, held")
+        machine = re.escape(socket.gethostname())
+        expect(report).to_contain_text(
+            re.compile(rf"locked by \S+ \(identity reporter, machine {machine}")
+        )
+        expect(report.get_by_role("button")).to_have_text(["Set a value"])
+
+        report.get_by_role("button").press("Enter")
+        expect(dialog.locator("textarea")).to_be_focused()
+        page.keyboard.type("daily")
+        dialog.get_by_role("button", name="Save").press("Enter")
+        expect(report).to_contain_text("daily")
+        assert [key.text for key in client.keys("native/")] == ["daily"]
+
+        report.get_by_role("button", name="Delete").press("Enter")
+        expect(dialog).to_contain_text("The holder keeps its lock.")
+        dialog.get_by_role("button", name="Delete").press("Enter")
+        expect(report).to_contain_text("Lock, held")
+        assert client.key("native/report") is None
+
+        page.get_by_role("button", name="中文").click()
+        expect(report).to_contain_text("锁，已被持有")  # noqa: RUF001
+
+    page.reload()
+    expect(page.locator("main")).to_contain_text("没有你有权读取")
 
 
 def test_dialogs_keep_their_namespace(registry: Registry, page: Page) -> None:

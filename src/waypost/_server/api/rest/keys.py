@@ -8,12 +8,14 @@ import msgspec
 from waypost._base.protocol.access.key_names import full_key, quoted_key, short_key
 from waypost._base.protocol.native.commands import DropKey, PutKey
 from waypost._base.protocol.native.key_list import LockHolder
+from waypost._base.protocol.versioned import as_of
 from waypost._server.api.http_server.app import Response
 from waypost._server.api.rest.bodies import Done
 from waypost._server.api.rest.call import Call
 from waypost._server.api.rest.console_handlers import LISTED_MAX
 from waypost._server.api.rest.handlers import json_response
 from waypost._server.catalog.tables.keys import Pair
+from waypost._server.registry.auth.principals import require
 from waypost._server.runtime.chunking import cooperatively
 from waypost.errors import Rejected
 from waypost.model import Revision, validate_namespace
@@ -25,7 +27,7 @@ _ALL_NAMESPACES: Final = "*"
 
 
 class KeyBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A key and its new value. A null value deletes the key."""
+    """A key and its new value. A null value deletes the key, but not a native lock on it."""
 
     key: Annotated[str, msgspec.Meta(min_length=1)]
     value: str | None
@@ -49,6 +51,10 @@ class KeyView(msgspec.Struct, frozen=True):
     """The id of the lock session that holds the key, which is empty if the key is not locked."""
     holder: LockHolder | None
     """Who holds the lock. It is None without a lock, or if the token may not see that identity."""
+    is_native_lock: bool
+    """Whether the holder is Waypost's own client or command, rather than a Consul client."""
+    is_only_lock: bool
+    """Whether the key is a lock without a value, which programs read as a missing key."""
 
 
 class KeysResponse(msgspec.Struct, frozen=True):
@@ -93,15 +99,23 @@ async def change_key(call: Call, body: KeyBody) -> Response:
     """Set or delete a key, unless it has changed since the client read it."""
     keys = call.features.keys
     key = full_key(body.key, _namespace(call))
+    require(DropKey(key) if body.value is None else PutKey(key, b""))
+
+    # The client may have read the key on a node that is ahead, with other flags or another holder.
+    if body.revision > call.reads.catalog.keys.revision:
+        await call.reads.barrier()
+    seen = call.reads.catalog.keys.find(key)
+    if seen is not None and seen.revision != body.revision:
+        seen = None
+
     if body.value is None:
-        revision, is_done = await keys.drop(DropKey(key, cas=body.revision))
+        revision, is_done = await keys.drop(_deletion(call, key, body.revision, seen))
     else:
-        # The client may have read the key on a node that is ahead, where it has other flags.
-        if body.revision > call.reads.catalog.keys.revision:
-            await call.reads.barrier()
-        before = call.reads.catalog.keys.find(key)
-        flags = 0 if before is None else before.flags
-        command = PutKey(key, body.value.encode(), flags=flags, cas=body.revision)
+        flags = 0 if seen is None else seen.flags
+        command = PutKey(key, body.value.encode(), flags, body.revision, is_value_only=True)
+        command = as_of(command, call.registry.node.catalog.version)
+        if command.is_value_only and seen is not None and seen.is_only_lock:
+            command = msgspec.structs.replace(command, cas=0)  # Such a key counts as missing.
         revision, is_done = await keys.put(command)
 
     if is_done:
@@ -111,6 +125,23 @@ async def change_key(call: Call, body: KeyBody) -> Response:
     raise Rejected(
         f"The key {quoted_key(key)} has changed since it was read. Read it again and retry."
     )
+
+
+def _deletion(call: Call, key: str, revision: Revision, seen: Pair | None) -> DropKey:
+    """Return the command that deletes a key. It ends the lock only of a Consul client."""
+    if seen is None or not _has_native_lock(call, seen):
+        return DropKey(key, cas=revision)
+    if seen.is_only_lock:
+        raise Rejected(
+            f"The key {quoted_key(key)} is a lock without a value, so there is nothing to delete. "
+            "To free the lock, stop its holder."
+        )
+    return DropKey(key, cas=revision, is_value_only=True)
+
+
+def _has_native_lock(call: Call, pair: Pair) -> bool:
+    # The principal's view would hide the lock sessions of other identities.
+    return call.registry.node.catalog.lock_sessions.is_native(pair.holder)
 
 
 def _namespace(call: Call) -> str:
@@ -138,4 +169,6 @@ def _view(call: Call, pair: Pair, *, is_whole: bool) -> KeyView:
         revision=pair.revision,
         locked_by=short_key(pair.holder),
         holder=call.features.keys.holder_of(pair),
+        is_native_lock=_has_native_lock(call, pair),
+        is_only_lock=pair.is_only_lock,
     )

@@ -31,7 +31,10 @@ function lockText({ locked_by: session, holder }) {
   return t(`locked by ${name} (${details})`, `被 ${name} 锁定（${details}）`);
 }
 
-function preview({ value, bytes }) {
+const noValueText = () => t("This key is a lock without a value.", "此键只是一把锁，没有值。");
+
+function preview({ value, bytes, is_only_lock, locked_by }) {
+  if (is_only_lock) return h("span.badge", locked_by ? t("Lock, held", "锁，已被持有") : t("Lock, free", "锁，空闲"));
   if (value === null) return h("small", bytesText(bytes));
   const characters = [...value];
   return h("pre", characters.length > PREVIEW_CHARS ? `${characters.slice(0, PREVIEW_CHARS).join("")}…` : value);
@@ -43,6 +46,8 @@ export async function show({ prefix, after }) {
   const { keys, has_more } = await get("keys", { namespace: isAll ? ALL_NAMESPACES : selector(home), prefix, after, limit: PAGE_SIZE });
   const row = (each) => {
     const mayWrite = may.writeKeys(each.key, each.namespace);
+    const editText = each.is_only_lock ? t("Set a value", "设置值") : t("Edit", "编辑");
+    const isDeletable = !(each.is_only_lock && each.is_native_lock); // Only its holder ends such a lock.
     return [
       [
         each.key,
@@ -52,8 +57,8 @@ export async function show({ prefix, after }) {
       preview(each),
       h(
         "div.row",
-        button(mayWrite ? t("Edit", "编辑") : t("View", "查看"), () => open(each, mayWrite)),
-        mayWrite && button(t("Delete", "删除"), () => remove(each)),
+        button(mayWrite ? editText : t("View", "查看"), () => open(each, mayWrite)),
+        mayWrite && isDeletable && button(t("Delete", "删除"), () => remove(each)),
       ),
     ];
   };
@@ -102,9 +107,10 @@ function guardedWrite(seen) {
       const now = await read(target);
       seen = now ?? { ...target, revision: 0 };
       const label = now?.value === null ? t("Current value in Base64", "当前值（Base64）") : t("Current value", "当前值");
+      const hasValue = now && !now.is_only_lock;
       offer(
         target,
-        now ? wholeValue(now.value ?? now.base64, label, 6) : h("p", deletedText()),
+        hasValue ? wholeValue(now.value ?? now.base64, label, 6) : h("p", now ? noValueText() : deletedText()),
         now?.locked_by && h("p.warn", lockText(now)),
       );
       update(problem);
@@ -160,7 +166,7 @@ async function open(listed, mayWrite) {
     const note = t("This value is not UTF-8 text, so it is shown in Base64 and cannot be edited here.", "此值不是 UTF-8 文本，因此以 Base64 显示，且无法在此编辑。");
     return view(whole, h("p", note), wholeValue(whole.base64));
   }
-  if (!mayWrite) return view(whole, wholeValue(whole.value));
+  if (!mayWrite) return view(whole, whole.is_only_lock ? h("p", noValueText()) : wholeValue(whole.value));
 
   // A text area turns every line ending into LF, which can be undone only if they were all alike.
   const endings = [...new Set(whole.value.match(/\r\n|\r|\n/g))];
@@ -199,7 +205,9 @@ function edit(target, lineEnding) {
 
 function remove(target) {
   const [write, panel] = guardedWrite(target);
-  const effect = t("The key and any lock on it will be permanently deleted.", "它的值和锁都将被永久删除。");
+  const effect = target.is_native_lock
+    ? t("The value will be permanently deleted. The holder keeps its lock.", "它的值将被永久删除。持有者仍保留它的锁。")
+    : t("The key and any lock on it will be permanently deleted.", "它的值和锁都将被永久删除。");
   confirm(
     t("Delete", "删除"),
     nameOf(target),
