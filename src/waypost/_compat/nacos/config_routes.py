@@ -231,7 +231,7 @@ class ConfigRoutes:
         async for chunk in cooperatively(reads.catalog.keys.chunks_under(prefix)):
             async for pair in cooperatively(chunk):
                 config = configs.config_of(pair.key)
-                if config is not None:
+                if config is not None and not pair.is_only_lock:
                     stored.append((config, pair))
         return stored
 

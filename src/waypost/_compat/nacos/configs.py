@@ -1,7 +1,8 @@
 """Store Nacos configurations as the keys ``nacos/public/GROUP/DATA-ID`` of their namespaces.
 
 The key's value is the content, and its flags identify the format. Nacos identifies a version of a
-configuration by the MD5 hash of its content. Nacos calls a namespace a "tenant".
+configuration by the MD5 hash of its content. Nacos calls a namespace a "tenant". A key that is only
+a lock is no configuration.
 """
 
 from hashlib import md5
@@ -9,6 +10,7 @@ from typing import Final
 from urllib.parse import unquote
 
 from waypost._base.protocol.native.commands import DropKey, PutKey
+from waypost._base.protocol.versioned import as_of
 from waypost._compat.nacos.names import DEFAULT_GROUP, PUBLIC, config_key, read_part
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._compat.nacos.payloads import ConfigId, ConfigPublishRequest, NoConfig
@@ -52,13 +54,15 @@ def config_of(key: str) -> ConfigId | None:
 
 
 def md5_of(pair: Pair | None) -> str:
-    return "" if pair is None else md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
+    if pair is None or pair.is_only_lock:
+        return ""
+    return md5(_content(pair).encode(), usedforsecurity=False).hexdigest()
 
 
 def query(features: Features, config: ConfigId, principal: Principal | None) -> dict[str, object]:
     """Read a configuration and return the fields of a ``ConfigQueryResponse``."""
     pair = features.registry.view(principal).catalog.keys.find(key_of(config, principal))
-    if pair is None:
+    if pair is None or pair.is_only_lock:
         raise NoConfig("config data not exist")
     with using_principal(principal):
         features.keys.note_read(pair.key)
@@ -107,13 +111,14 @@ async def _revision_with_md5(features: Features, key: str, expected_md5: str) ->
     pair = reads.catalog.keys.find(key)
     if pair is None:
         return 0
-    if expected_md5 != md5_of(pair):
+    if not pair.is_only_lock and expected_md5 != md5_of(pair):
         raise Rejected(_CAS_FAILED)
     return pair.revision
 
 
 async def remove(features: Features, config: ConfigId) -> None:
-    await features.keys.drop(DropKey(key_of(config, PRINCIPAL.get())))
+    command = DropKey(key_of(config, PRINCIPAL.get()), is_value_only=True)
+    await features.keys.drop(as_of(command, features.registry.node.catalog.version))
 
 
 def _content(pair: Pair) -> str:

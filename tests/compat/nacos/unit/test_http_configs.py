@@ -5,6 +5,7 @@ from hashlib import md5
 
 import pytest
 
+import waypost
 from tests.compat.nacos.unit.harness import NacosHarness
 from tests.support.secured import allow
 from tests.support.waiting import wait_until
@@ -48,6 +49,29 @@ async def test_all_versions_share_the_configurations(nacos: NacosHarness):
 async def test_compare_and_set_creates_a_missing_configuration(nacos: NacosHarness):
     await nacos.http(f"POST {V1}", **CONFIG, content="a", casMd5="any")
     await nacos.http(f"POST {V1}", 409, **CONFIG, content="b", casMd5="any")
+
+
+async def test_configuration_is_a_key_that_ignores_its_lock(nacos: NacosHarness):
+    name = "nacos/public/G/shop.yaml"
+    async with waypost.connect(nacos.server.native_address) as client, client.lock(name):
+        lock = nacos.server.node.catalog.keys.find(f"/{name}")
+        await nacos.http(f"GET {V1}", 404, **CONFIG)
+        assert (await nacos.http(f"GET {V1}", search="blur"))["totalCount"] == 0
+        form = {"Listening-Configs": "shop.yaml\2G\2\1"}
+        listener = await nacos.server.request(f"/nacos{V1}/listener", method="POST", data=form)
+        assert listener.text == ""
+
+        await nacos.http(f"POST {V1}", **CONFIG, content="a", casMd5="any")
+        assert [(key.name, key.text) for key in await client.keys()] == [(name, "a")]
+        await client.put_key(name, "b")
+        assert await nacos.http(f"GET {V1}", **CONFIG) == "b"
+
+        await nacos.http(f"DELETE {V1}", **CONFIG)
+        await nacos.http(f"GET {V1}", 404, **CONFIG)
+        after = nacos.server.node.catalog.keys.find(f"/{name}")
+        assert lock is not None
+        assert after is not None
+        assert after.holder == lock.holder
 
 
 async def test_configurations_are_searched_and_counted_by_namespace(nacos: NacosHarness):
