@@ -30,12 +30,13 @@ async def put(server: LocalServer, path: str) -> bool:
     return (await server.request(f"/v1/kv/{path}", method="PUT")).json()
 
 
-async def lock(server: LocalServer, key: str) -> int:
-    """Acquire and release a lock, and return its fencing token."""
+async def lock(server: LocalServer, key: str) -> tuple[int, int]:
+    """Acquire and release a lock, and return its ``ModifyIndex`` and ``LockIndex``."""
     session = (await server.request("/v1/session/create", method="PUT")).json()["ID"]
     assert await put(server, f"{key}?acquire={session}")
+    (pair,) = (await server.request(f"/v1/kv/{key}")).json()
     assert await put(server, f"{key}?release={session}")
-    return (await server.request(f"/v1/kv/{key}")).json()[0]["LockIndex"]
+    return pair["ModifyIndex"], pair["LockIndex"]
 
 
 @pytest.mark.parametrize("way", ["restore", "recover"])
@@ -73,7 +74,7 @@ async def test_late_client_sees_only_higher_indexes(tmp_path: Path, way: str) ->
 
             assert not await put(server, f"colour?cas={seen}")
             for key, token in tokens.items():
-                assert await lock(server, key) > token, key
+                assert min(await lock(server, key)) > max(token), key
             catalog = server.node.catalog
             assert catalog.since("orders", seen) is None  # A watch gets a snapshot.
             assert any("orders" in entry.services() for entry in catalog.history.entries())

@@ -179,7 +179,7 @@ class Draft:
     def _lock_index_floor(self) -> int:
         """Return the number above which a key's first lock counts.
 
-        After a restore, clients may hold the fencing tokens of locks that the backup lacks.
+        After a restore, clients may know the lock indexes of locks that the backup lacks.
         """
         catalog = self._catalog
         return catalog.revision if catalog.restored_as and catalog.version >= V2 else 0

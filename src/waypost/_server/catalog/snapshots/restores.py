@@ -66,7 +66,7 @@ def renumber(catalog: Catalog, revision: Revision) -> None:
 
     keys = catalog.keys
     for pair in list(keys.under("")):
-        # A lock index is a fencing token, so it must also exceed those of the lost locks.
+        # Consul's clients may compare lock indexes, so these must exceed those of the lost locks.
         lock_index = revision if pair.lock_index else 0
         keys.put(replace(pair, revision=revision, lock_index=lock_index))
     keys.revision = revision
