@@ -1,69 +1,105 @@
-"""The keys of the HTTP API are those of the Python client, and its writes spare a native lock."""
+"""Tests for what the listings of keys and of identities reveal, and to whom."""
 
-import socket
 from typing import Any
 
 import pytest
 
-import waypost
-from tests.support.nodes import LocalServer
-from tests.unit.server.api.rest.harness import RestHarness
-from waypost._base.protocol.native.commands import PutKey
-from waypost._base.protocol.versions import V3
-from waypost._server.catalog.tables.keys import LOCK_FLAGS
-
-pytestmark = [pytest.mark.slow, pytest.mark.grants("keys")]
-
-
-async def read(rest: RestHarness) -> Any:
-    (key,) = (await rest.get("/api/v1/keys?key=report"))["keys"]
-    return key
+from tests.support.nodes import LocalServer, running_server
+from tests.support.steps import count_steps
+from tests.unit.server.api.tokens import act_as, enforce, token_for
+from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.commands import OpenLockSession, PutKey
+from waypost._server.runtime import scheduler
 
 
-async def write(
-    rest: RestHarness, value: str | None, revision: int | None = None, status: int = 200
-) -> Any:
-    if revision is None:
-        revision = (await read(rest))["revision"]
-    body = {"key": "report", "value": value, "revision": revision}
-    return await rest.post("/api/v1/keys", body, status)
+async def read(server: LocalServer, name: str, path: str, status: int = 200) -> Any:
+    headers = {"Authorization": f"Bearer {token_for(name)}"}
+    return (await server.request(f"/api/v1/{path}", status, headers=headers)).json()
 
 
-@pytest.mark.parametrize("value", ["on", ""])
-@pytest.mark.parametrize("revision", [0, None], ids=["as-new", "as-read"])
-async def test_value_comes_and_goes_under_a_native_lock(
-    server: LocalServer, rest: RestHarness, value: str, revision: int | None
+async def test_all_namespaces_are_those_with_a_readable_key() -> None:
+    async with running_server() as server:
+        grants = {
+            "own": Grants(keys_read=("k",), namespace="a"),
+            "wide": Grants(keys_read=("*/k",)),
+            "none": Grants(resolve=("web",)),
+        }
+        await enforce(server, grants)
+        everything = ["/k", "a-b/k", "a/k", "a/other", "a0/k", "b/other"]
+        for key in everything:
+            await server.features.keys.put(PutKey(key, b""))
+
+        for name, expected in {
+            "ann": everything,
+            "own": ["a/k"],
+            "wide": ["/k", "a-b/k", "a/k", "a0/k"],
+            "none": [],
+        }.items():
+            found = [""]
+            while keys := (await read(server, name, f"keys?namespace=*&limit=1&after={found[-1]}"))[
+                "keys"
+            ]:
+                found.append("{namespace}/{key}".format(**keys[0]))
+            assert found[1:] == expected
+            menu = (await read(server, name, "overview"))["namespaces"]
+            assert menu == sorted({key.partition("/")[0] or "/" for key in expected})
+
+        await read(server, "own", "keys?key=other", 403)
+        await read(server, "own", "keys?key=k&namespace=a0", 403)
+
+
+@pytest.mark.parametrize(("pattern", "query"), [("n{}/k", "namespace=*&"), ("/k{}", "")])
+async def test_page_in_the_middle_does_not_visit_the_other_keys(
+    pattern: str, query: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with waypost.connect(server.native_address) as client, client.lock("report"):
-        lock = await read(rest)
-        assert (lock["is_only_lock"], lock["is_native_lock"]) == (True, True)
-        assert lock["holder"]["machine"] == socket.gethostname()
-        assert "stop its holder" in str(await write(rest, None, status=409))
+    keys = [pattern.format(number) for number in range(10_000, 16_000)]
+    path = f"keys?{query}limit=5&after={keys[4_000].removeprefix('/')}"
+    async with running_server() as server:
+        for first in range(0, len(keys), 500):
+            await server.registry.write([PutKey(key, b"") for key in keys[first : first + 500]])
+        await enforce(server, {"reader": Grants(keys_read=("*",) if not query else ("*/k",))})
+        await read(server, "reader", path)
+        monkeypatch.setattr(scheduler.Scheduler, "has_time", lambda _: True)
 
-        await write(rest, value, revision)
+        with count_steps() as meter:
+            page = await read(server, "reader", path)
 
-        key = await client.key("report")
-        assert key is not None
-        assert key.text == value
-        assert not (await read(rest))["is_only_lock"]
-        for stale in 0, lock["revision"]:
-            await write(rest, "other", stale, 409)
-            await write(rest, None, stale, 409)
-
-        await write(rest, None)
-
-        assert await client.key("report") is None
-        assert (await read(rest))["locked_by"] == lock["locked_by"]
+    assert ["{namespace}/{key}".format(**each) for each in page["keys"]] == keys[4_001:4_006]
+    assert meter.longest < 2 * len(keys)
 
 
-async def test_older_cluster_keeps_the_flags(rest: RestHarness) -> None:
-    rest.node.catalog.version = V3
-    await rest.features.keys.put(PutKey("/report", b"", LOCK_FLAGS))
+async def test_lock_holder_from_another_namespace_is_hidden() -> None:
+    async with running_server() as server:
+        grants = {
+            "job": Grants(keys=("*",), namespace="a"),
+            "near": Grants(keys_read=("*",), namespace="a"),
+            "far": Grants(keys_read=("*/k",)),
+        }
+        await enforce(server, grants)
+        act_as(server, "job")
+        request = OpenLockSession("", "nightly", "m1", 60_000, "release", 0)
+        _, session = await server.features.lock_sessions.open(request, "a")
+        await server.features.keys.put(PutKey("a/k", b"", acquire=session))
 
-    await write(rest, "on")
+        holder = {"name": "nightly", "identity": "job", "machine": "m1"}
+        for name, expected in ("ann", holder), ("near", holder), ("far", None):
+            (key,) = (await read(server, name, "keys?namespace=a"))["keys"]
+            assert key["locked_by"]
+            assert key["holder"] == expected
 
-    pair = rest.node.catalog.keys.find("/report")
-    assert pair is not None
-    assert (pair.value, pair.flags) == (b"on", LOCK_FLAGS)
-    await write(rest, None)
-    assert (await rest.get("/api/v1/keys"))["keys"] == []
+
+async def test_identities_list_the_holder_and_the_end_of_each_token() -> None:
+    async with running_server() as server:
+        await enforce(server)
+        handle = server.features.identities.handle
+        await handle(AccessRequest("obtain", "orders", sha256=sha256_of("held"), holder="m1"))
+        await handle(AccessRequest("rotate", "orders", sha256=sha256_of("new"), ms=3_600_000))
+
+        listing = await read(server, "ann", "identities")
+        assert listing["is_current"]
+        (orders,) = (each for each in listing["identities"] if each["name"] == "orders")
+        held, old, new = orders["valid_tokens"]
+        assert held == {"holder": "m1", "ends_in_ms": -1}
+        assert 3_500_000 < old["ends_in_ms"] <= 3_600_000
+        assert new == {"holder": "", "ends_in_ms": -1}
