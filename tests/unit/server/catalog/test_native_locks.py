@@ -113,6 +113,13 @@ def test_transaction_cannot_move_the_lock_past_the_delay() -> None:
     assert pair_of(feed).holder == "a"
 
 
+def test_consul_cannot_lock_a_key_for_a_native_session() -> None:
+    feed = queue_of("a")
+
+    assert isinstance(feed.one(PutKey("shop/other", b"", acquire="a")), Refused)
+    assert feed.catalog.keys.held_by("a") == [KEY]
+
+
 def test_expiry_of_a_consul_session_keeps_its_delay() -> None:
     feed = queue_of()
     lease = Attach(session_of("consul"), "n-1", TTL_MS, TTL_MS)

@@ -156,7 +156,9 @@ class Draft:
         lock_index = old.lock_index
         # ``acquire`` and ``release`` are ids of lock sessions, or "".
         if command.acquire and command.acquire != holder:
-            if lock_sessions.find(command.acquire) is None:
+            # A native session gets its lock, and its token, only through the queue.
+            is_native = lock_sessions.is_native(command.acquire)
+            if is_native or lock_sessions.find(command.acquire) is None:
                 return Miss("unknown-holder", command.acquire)
             if holder:
                 return Miss("held", holder)
