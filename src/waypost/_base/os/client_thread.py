@@ -63,7 +63,21 @@ class ClientLoop:
         """Run a coroutine on this loop and await its result. Cancellation is propagated."""
         if self.is_here:
             return await coroutine
-        return await asyncio.wrap_future(self.submit(coroutine))
+
+        # This takes far less CPU time than wrapping the future of ``submit``.
+        with self._lock:
+            if self._end_reason:
+                coroutine.close()
+                raise Unavailable(self._end_reason)
+            call = _Call(coroutine)
+            self.loop.call_soon_threadsafe(call.start)
+
+        try:
+            return await call.result
+        except asyncio.CancelledError:
+            with suppress(RuntimeError):  # The loop may already be closed.
+                self.loop.call_soon_threadsafe(call.cancel)
+            raise
 
     def wait[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on this loop, and block until it finishes. An interrupt cancels it."""
@@ -120,6 +134,41 @@ class ClientLoop:
         """Reject all further work. This is called in a forked child, which has no client thread."""
         self._lock = OsLock()  # Another thread may have held the lock during the fork.
         self.end(INHERITED)
+
+
+class _Call[T]:
+    """A coroutine that runs on the client loop, for a caller on another event loop."""
+
+    __slots__ = ("_coroutine", "_task", "result")
+
+    def __init__(self, coroutine: Coroutine[Any, Any, T]) -> None:
+        self.result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+        self._coroutine = coroutine
+        self._task: asyncio.Task[T]
+
+    def start(self) -> None:
+        self._task = asyncio.create_task(self._coroutine)
+        self._task.add_done_callback(self._hand_over)
+        if self.result.cancelled():
+            self.cancel()
+
+    def cancel(self) -> None:
+        self._task.cancel()
+
+    def _hand_over(self, task: asyncio.Task[T]) -> None:
+        try:
+            self.result.get_loop().call_soon_threadsafe(self._finish, task)
+        except RuntimeError:  # The caller's loop is closed, so nobody wants the outcome.
+            if not task.cancelled():
+                task.exception()
+
+    def _finish(self, task: asyncio.Task[T]) -> None:
+        if task.cancelled() or self.result.cancelled():
+            self.result.cancel()
+        elif (error := task.exception()) is None:
+            self.result.set_result(task.result())
+        else:
+            self.result.set_exception(error)
 
 
 def _start[T](coroutine: Coroutine[Any, Any, T], future: OsFuture[T]) -> None:
