@@ -977,7 +977,7 @@ class Registry:
 
         Args:
             name: The name of the lock, which is also a key, such as "shop/report". The lock does
-                not affect that key's value. A second block for the same name waits for the first,
+                not change that key's value. A second block for the same name waits for the first,
                 even in the same task.
             ttl: The time after which the lock of a dead holder is free, in seconds (5 to 60).
             wait: How long to wait for the lock, in seconds. 0 tries once. None waits without a

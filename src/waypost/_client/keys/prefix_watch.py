@@ -46,7 +46,7 @@ class PrefixWatches:
 
     def disconnected(self) -> None:
         if self._connection is not None:
-            self._connection.on_key_event = lambda *_: None
+            self._connection.on_key_event = lambda _kind, _id, _body: None
             self._connection = None
         for watch in list(self.active.values()):
             watch.end()

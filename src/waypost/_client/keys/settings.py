@@ -121,7 +121,6 @@ class LiveSettings(PrefixWatch):
         _instances.add(self)
 
         self._cache = SettingsCache(self._core, prefix, self._entry)
-        self._cluster = ""  # The registry from which the values come.
         self._namespace = ""
         self._revision: Revision = 0
         self._checkpoint_ms = 0  # When the values were last current, if they no longer are.
@@ -218,7 +217,6 @@ class LiveSettings(PrefixWatch):
         return self.values is not None
 
     def _use(self, cached: CachedSettings) -> None:
-        self._cluster = cached.cluster
         self._namespace = cached.namespace
         self._checkpoint_ms = cached.as_of_ms
         self.source = "disk"
@@ -228,18 +226,14 @@ class LiveSettings(PrefixWatch):
         values = self.values
         if values is None:
             return None
-        return CachedSettings(self._cluster, self._namespace, self.current_at_ms(), values)
+        return CachedSettings(self._namespace, self.current_at_ms(), values)
 
     # Events of the watch
 
     def _apply(self, changes: KeyChanges) -> None:
         self._revision = changes.revision
-        if changes.is_snapshot and not changes.keys and self._keeps_lost_values():
-            return
 
-        # Values that were kept for a blank registry end with its first key.
-        is_update = not changes.is_snapshot and self.source == FROM_WATCH
-        values = dict(self.values or {}) if is_update else {}
+        values = {} if changes.is_snapshot else dict(self.values or {})
         for name in changes.deleted:
             values.pop(name.removeprefix(self.prefix), None)
         for key in changes.keys:
@@ -250,27 +244,11 @@ class LiveSettings(PrefixWatch):
             else:
                 values[key.name.removeprefix(self.prefix)] = text
 
-        self._cluster = self._core.channel.cluster
         self._namespace = self._core.namespace.name
         self._checkpoint_ms = time.time_ns() // 1_000_000
         self.source = FROM_WATCH
         self.values = values
         self._cache.write_soon()
-
-    def _keeps_lost_values(self) -> bool:
-        """Return True if an empty prefix only means that the registry has lost its data."""
-        known = self._entry() or self._recall()
-        if known is None or not known.values or known.cluster == self._core.channel.cluster:
-            return False
-
-        if self.values is None:
-            self._use(known)
-        log.warning(
-            "The registry has a new id and no keys under %r, so it may have lost its data. The "
-            "earlier settings stay in use until a key is written there.",
-            self.prefix,
-        )
-        return True
 
     def end(self) -> None:
         if self.source == FROM_WATCH:

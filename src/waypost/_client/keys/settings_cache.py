@@ -29,7 +29,6 @@ _SUFFIX: Final = ".settings"
 
 
 class CachedSettings(msgspec.Struct, frozen=True, array_like=True):
-    cluster: str
     namespace: str
     as_of_ms: int  # The Unix time at which the values were last known to be current.
     values: dict[str, str]

@@ -391,7 +391,7 @@ async def test_settings_end_and_return_with_their_grant(
 
 
 @pytest.mark.grants("keys")
-async def test_settings_outlast_a_blank_registry_until_its_first_key() -> None:
+async def test_settings_follow_a_registry_that_has_started_empty() -> None:
     async with running_server(http_port=None) as old, waypost.connect(old.native_address) as client:
         await client.put_key("a", "1")
         settings = client.settings("")
@@ -403,7 +403,7 @@ async def test_settings_outlast_a_blank_registry_until_its_first_key() -> None:
 
         async with running_server(native_port=port, http_port=None):
             assert await change(watch) == ("a", None)
-            assert (dict(settings), settings.source) == ({"a": "1"}, "cache")
+            await wait_until(lambda: not settings)
 
             await client.put_key("b", "2")
             assert (dict(settings), settings.source) == ({"b": "2"}, "follower")

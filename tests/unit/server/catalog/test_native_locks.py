@@ -116,7 +116,7 @@ def test_transaction_cannot_move_the_lock_past_the_delay() -> None:
 def test_consul_cannot_lock_a_key_for_a_native_session() -> None:
     feed = queue_of("a")
 
-    assert isinstance(feed.one(PutKey("shop/other", b"", acquire="a")), Refused)
+    assert isinstance(feed.apply(PutKey("shop/other", b"", acquire="a"))[0], Refused)
     assert feed.catalog.keys.held_by("a") == [KEY]
 
 
