@@ -2,11 +2,18 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, Generator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    asynccontextmanager,
+    contextmanager,
+    suppress,
+)
+from typing import Any
 
 from waypost._base.os.client_thread import client_loop_of
 from waypost._client.keys.lock_attempt import LockAttempt
-from waypost.errors import Unavailable
+from waypost.errors import Invalid
 
 
 class Lock:
@@ -38,9 +45,51 @@ class Lock:
         return f"Lock(name={self.name!r}, token={self.token})"
 
 
-@asynccontextmanager
-async def hold(attempt: LockAttempt) -> AsyncGenerator[Lock]:
+def hold(attempt: LockAttempt) -> AbstractAsyncContextManager[Lock]:
     """Hold a lock during a block, and cancel the block if the lock is lost."""
+    return _AsyncBlock(_hold(attempt))
+
+
+def hold_blocking(attempt: LockAttempt) -> AbstractContextManager[Lock]:
+    """Hold a lock during a block, and raise ``LockLost`` at its end if the lock was lost."""
+    return _Block(_hold_blocking(attempt))
+
+
+class _SingleUse[T]:
+    """Refuses a second block, which the user of a ``threading.Lock`` would expect to work."""
+
+    def __init__(self, manager: T) -> None:
+        self._manager = manager
+        self._is_used = False
+
+    def _use(self) -> T:
+        if self._is_used:
+            raise Invalid(
+                "The result of lock() serves only one 'with' block. Call lock() for each block.",
+                field="lock",
+            )
+        self._is_used = True
+        return self._manager
+
+
+class _AsyncBlock(_SingleUse[AbstractAsyncContextManager[Lock]]):
+    async def __aenter__(self) -> Lock:
+        return await self._use().__aenter__()
+
+    async def __aexit__(self, *error: Any) -> bool | None:
+        return await self._manager.__aexit__(*error)
+
+
+class _Block(_SingleUse[AbstractContextManager[Lock]]):
+    def __enter__(self) -> Lock:
+        return self._use().__enter__()
+
+    def __exit__(self, *error: Any) -> bool | None:
+        return self._manager.__exit__(*error)
+
+
+@asynccontextmanager
+async def _hold(attempt: LockAttempt) -> AsyncGenerator[Lock]:
     lock = Lock(attempt)
     loop = asyncio.get_running_loop()
     scope = asyncio.timeout(None)
@@ -70,15 +119,13 @@ async def hold(attempt: LockAttempt) -> AsyncGenerator[Lock]:
 
 
 @contextmanager
-def hold_blocking(attempt: LockAttempt) -> Generator[Lock]:
-    """Hold a lock during a block, and raise ``LockLost`` at its end if the lock was lost."""
+def _hold_blocking(attempt: LockAttempt) -> Generator[Lock]:
     lock = Lock(attempt)
-    client_loop = client_loop_of(attempt)
     try:
-        client_loop.wait(attempt.acquire())
+        client_loop_of(attempt).wait(attempt.acquire())
         lock.check()
         yield lock
         lock.check()
     finally:
-        with suppress(Unavailable):  # The client is closed, or this process is a fork.
-            client_loop.wait(attempt.release())
+        if (releasing := attempt.start_release()) is not None:
+            releasing.wait()  # An interrupt does not end the release.

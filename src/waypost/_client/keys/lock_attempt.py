@@ -13,12 +13,13 @@ import secrets
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from math import inf
-from weakref import WeakValueDictionary
+from math import ceil, inf
+from typing import Final
 
 from waypost._base.os.boot_clock import boot_clock_s
 from waypost._base.os.client_thread import CLOSED, ClientLoop, on_client_loop
 from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.threads import OsFuture
 from waypost._base.protocol.access.key_names import full_key
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.locks import (
@@ -34,12 +35,17 @@ from waypost._base.protocol.native.locks import (
 from waypost._client.consumer.consumer_name import own_name
 from waypost._client.keys.names import require_keys, validate_name
 from waypost._client.link.channel import Channel
+from waypost._client.link.connection import UNDER_WAY_MAX, NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.settings.arguments import validate_duration_ms
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost.errors import Invalid, LockBusy, LockLost, TimedOut, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")
+
+# The most requests that wait for a lock at the node. Further waiters only ask once a second, as
+# they would otherwise use up the connection's requests, and hold back the renewals.
+_LONG_POLLS_MAX: Final = UNDER_WAY_MAX // 2
 
 
 class Locks:
@@ -58,21 +64,49 @@ class Locks:
         self.namespace = namespace
         self.client_loop = client_loop
         self.timeout_s = timeout_s
-        self.running: set[LockAttempt] = set()
+        self.long_polls: set[asyncio.Task[None]] = set()
 
         # The attempts for one name take turns, so that a busy process needs only one session.
-        self.turns = WeakValueDictionary[str, asyncio.Lock]()
+        self._queues: dict[str, list[LockAttempt]] = {}
+        channel.on_connected = self._ask_again
+
+    @property
+    def running(self) -> list[LockAttempt]:
+        """The attempts whose turn it is."""
+        return [queue[0] for queue in self._queues.values()]
+
+    def join(self, attempt: LockAttempt) -> None:
+        queue = self._queues.setdefault(attempt.name, [])
+        queue.append(attempt)
+        if len(queue) == 1:
+            attempt.take_turn()
+
+    def leave(self, attempt: LockAttempt) -> None:
+        queue = self._queues.get(attempt.name, [])
+        if attempt in queue:
+            had_turn = queue[0] is attempt
+            queue.remove(attempt)
+            if not queue:
+                del self._queues[attempt.name]
+            elif had_turn:
+                queue[0].take_turn()
 
     def close(self) -> None:
         """End all attempts. Their holders may still be working, so no lock is released."""
-        for attempt in list(self.running):
-            attempt.fail(Unavailable(CLOSED))
+        while self._queues:
+            for attempt in self._queues.popitem()[1]:
+                attempt.fail(Unavailable(CLOSED))
+
+    def _ask_again(self) -> None:
+        for attempt in self.running:
+            attempt.ask()
 
 
 class LockAttempt:
-    """Waits for a lock, keeps it and releases it. Any thread may use its public methods.
+    """Waits for a lock, keeps it and releases it.
 
-    Call ``release`` in any case, also if ``acquire`` has failed or was canceled.
+    Any thread may use ``loss``, ``acquire``, ``release`` and ``start_release``. Release the lock in
+    any case, also if ``acquire`` has failed or was canceled.
     """
 
     def __init__(
@@ -104,15 +138,14 @@ class LockAttempt:
         self._trusted_s = LOST_PART * ttl_s
         self._wait_s = inf if wait_s is None else wait_s
         self._why_lost = ""
-        self._why_busy = ""  # From the latest response without the token.
         self._error: Unavailable | None = None  # From the latest request, if it has failed.
-        self._has_warned = False
+        self._is_unanswered = False  # Whether the registry has not responded for a long time.
+        self._has_waited = False
         self._has_sent = False
 
-        self._began_at = 0.0
+        self._gives_up_at = inf
         self._responded_at = 0.0
-        self._turn: asyncio.Lock | None = None  # Set while it is this attempt's turn.
-        self._acquired: asyncio.Future[None] | None = None
+        self._acquired: asyncio.Future[None]
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -132,82 +165,121 @@ class LockAttempt:
     @on_client_loop
     async def acquire(self) -> None:
         """Wait until the lock is held. The errors are those of ``Registry.lock``."""
-        self._began_at = boot_clock_s()
-        await self._wait_for_turn()
-
+        self._gives_up_at = boot_clock_s() + self._wait_s
+        if not self._locks.channel.has_connected:
+            await self._await_first_connection()
         self._locks.requests.check_open()
-        self._locks.running.add(self)
-        self._responded_at = boot_clock_s()
-        self._acquired = asyncio.get_running_loop().create_future()
-        self._tick()
-        await self._acquired
+
+        loop = asyncio.get_running_loop()
+        self._acquired = loop.create_future()
+        if self._wait_s < inf:  # `take_turn` cancels this timer.
+            why = "Another task or thread of this process holds or awaits it."
+            self._timer = loop.call_later(self._wait_left_s(), lambda: self._refuse(why))
+        self._locks.join(self)
+        try:
+            await self._acquired
+        except asyncio.CancelledError:
+            self._stop()
+            raise
 
     async def release(self) -> None:
         """Let the next waiter have the lock. If that fails, it has to wait for the lease's end."""
-        if os.getpid() != self._pid:
-            return
+        if (releasing := self.start_release()) is not None:
+            await asyncio.wait([asyncio.wrap_future(releasing)])  # A cancellation does not end it.
 
-        was_lost = self.loss is not None
+    def start_release(self) -> OsFuture[None] | None:
+        """Release the lock in the background. Return a future if its end is worth waiting for."""
+        # After a loss, the registry is probably unreachable, and the error must not be delayed.
+        is_hopeless = self.loss is not None or self._is_unanswered
         self._why_lost = self._why_lost or "It was released."
-        with suppress(Unavailable):  # The client may be closed.
-            if was_lost:  # The registry is probably unreachable, and the error must not wait.
-                self._client_loop.submit(self._release())
-            else:
-                await asyncio.shield(self._client_loop.run(self._release()))
+        try:
+            releasing = self._client_loop.submit(self._release())
+        except Unavailable:  # The client is closed, or this process is a fork.
+            return None
+        return None if is_hopeless else releasing
 
     def fail(self, error: WaypostError) -> None:
         """End the wait with an error, or lose the lock because of it."""
         if self.token:
             self._lose(error.message)
-        elif self._acquired is not None and not self._acquired.done():
+        elif not self._acquired.done():
             self._acquired.set_exception(error)
-            self._stop_sending()
+            self._stop()
 
-    async def _wait_for_turn(self) -> None:
-        turn = self._locks.turns.setdefault(self.name, asyncio.Lock())
+    def take_turn(self) -> None:
+        """Begin to ask the registry, because no earlier attempt of this client wants the lock."""
+        if self._timer is not None:
+            self._timer.cancel()
+        self._responded_at = boot_clock_s()
+        self._timer = asyncio.get_running_loop().call_later(RENEW_S, self._tick)
+        self.ask()
+
+    def ask(self) -> None:
+        """Send a request, unless the client is disconnected."""
+        connection = self._locks.channel.connection
+        if connection is None:
+            return
+
+        long_polls = self._locks.long_polls
+        may_wait = not self.token and len(long_polls) < _LONG_POLLS_MAX
+        wait_s = min(RENEW_S, self._wait_left_s()) if may_wait else 0
+        task = asyncio.create_task(self._confirm(connection, wait_s))
+        for tasks in (self._tasks, long_polls) if wait_s else (self._tasks,):
+            tasks.add(task)
+            task.add_done_callback(tasks.discard)
+
+    async def _await_first_connection(self) -> None:
+        """Wait for one attempt at each address, and raise an error that no wait would repair."""
+        channel = self._locks.channel
         try:
-            async with asyncio.timeout(None if self._wait_s == inf else self._wait_s):
-                await turn.acquire()
-        except TimeoutError:
-            raise self._busy("Another task or thread of this process holds or awaits it.") from None
-        self._turn = turn
+            await channel.connected()
+        except Unavailable:
+            if channel.is_turned_away or channel.is_static or not self._wait_left_s():
+                raise
 
     def _tick(self) -> None:
         """Check the deadlines, and send the next request."""
-        now = boot_clock_s()
         if self.token and self.loss is not None:
             self._lose(self._why_lost)
             return
 
-        loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(min(RENEW_S, self.lost_at - now), self._tick)
-        task = loop.create_task(self._confirm())
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        now = boot_clock_s()
+        delay_s = min(RENEW_S, self.lost_at - now)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._tick)
+        self.ask()
+        if not self.token:
+            self._check_wait(now - self._responded_at)
 
-        if not self.token and now - self._responded_at >= self._locks.timeout_s:
-            self._note_outage()
-
-    async def _confirm(self) -> None:
-        """Send one request, and act on its response."""
+    def _check_wait(self, silence_s: float) -> None:
+        """Without responses, give up a wait whose time is over, or else say why it lasts."""
         channel = self._locks.channel
-        try:
-            async with asyncio.timeout(max(self._trusted_s, self._locks.timeout_s)):
-                connection = await channel.connected()
-                require_keys(connection)
+        is_over = not self._wait_left_s()
+        if channel.is_turned_away or (is_over and not channel.has_connected):
+            self.fail(channel.unavailable())
+        elif silence_s >= self._locks.timeout_s:
+            error = self._error if channel.connection else channel.unavailable()
+            error = error or TimedOut("The registry does not respond. Check 'waypost status'.")
+            if is_over:
+                self.fail(error)
+            elif not self._is_unanswered:
+                log.warning("Still waiting for the lock %r. %s", self.name, error.message)
+            self._is_unanswered = True
 
-                is_renewal = bool(self.token)
-                sent_at = boot_clock_s()
-                self._has_sent = True
-                request = self._request("renew" if is_renewal else "acquire")
+    async def _confirm(self, connection: NodeConnection, wait_s: float) -> None:
+        """Send one request, and act on its response."""
+        is_renewal = bool(self.token)
+        request = self._request("renew" if is_renewal else "acquire", wait_s)
+        lost_at = boot_clock_s() + self._trusted_s
+        try:
+            require_keys(connection)
+            self._has_sent = True
+            # A later response would give a lock that is lost before its next renewal.
+            async with asyncio.timeout(self._trusted_s - RENEW_S):
                 state = decode_lock_state(await connection.request(wire.LOCK, wire.encode(request)))
         except TimeoutError:
             return
         except Unavailable as error:
             self._error = error
-            is_hopeless = channel.is_turned_away or channel.is_static
-            if is_hopeless or (not channel.has_connected and self._wait_left_s() <= 0):
-                self.fail(error)
             return
         except WaypostError as error:
             self.fail(error)
@@ -215,91 +287,70 @@ class LockAttempt:
 
         self._error = None
         self._responded_at = boot_clock_s()
-        if self._has_warned:
-            self._has_warned = False
+        if self._is_unanswered:
+            self._is_unanswered = False
             log.warning("The registry responds again to the wait for the lock %r.", self.name)
 
         if is_renewal and state.token != self.token:
             self._lose(state.why or "Its session has ended.")
         elif state.token:
-            self._extend(state.token, sent_at + self._trusted_s)
+            self._extend(state.token, lost_at)
         elif not self.token:
             self._keep_waiting(state.why)
 
-    def _request(self, action: LockAction) -> LockRequest:
-        wait_s = max(0, min(RENEW_S, self._wait_left_s())) if action == "acquire" else 0
+    def _request(self, action: LockAction, wait_s: float = 0) -> LockRequest:
         return LockRequest(
             action,
             full_key(self.name, self._locks.namespace.name),
             self._nonce,
             self._ttl_ms,
-            round(wait_s * 1000),
+            ceil(wait_s * 1000),
             program=self._program,
             machine=socket.gethostname(),
         )
 
     def _extend(self, token: int, lost_at: float) -> None:
-        assert self._acquired is not None
         if not self.token:
-            # A very late response would give a lock that is lost before its first renewal.
-            if self._acquired.done() or lost_at - boot_clock_s() < RENEW_S:
-                return
-            self.token = token
-            self.lost_at = lost_at
-            self._acquired.set_result(None)
+            # After a pause of this process, a response can overtake the timeout of its request.
+            if not self._acquired.done() and lost_at - boot_clock_s() >= RENEW_S:
+                self.token = token
+                self.lost_at = lost_at
+                self._acquired.set_result(None)
         elif token == self.token and self.loss is None:
             self.lost_at = max(self.lost_at, lost_at)
             self.on_change()
 
     def _keep_waiting(self, why: str) -> None:
-        if self._wait_left_s() <= 0:
-            self.fail(self._busy(why))
-        elif not self._why_busy:
+        if not self._wait_left_s():
+            self._refuse(why)
+        elif not self._has_waited:
+            self._has_waited = True
             self.on_wait(why)
-        self._why_busy = why
-
-    def _note_outage(self) -> None:
-        """Give up a wait whose time is over, or else say why it lasts."""
-        channel = self._locks.channel
-        error = self._error if channel.connection else channel.unavailable()
-        if error is None:
-            error = TimedOut("The registry does not respond. Check 'waypost status'.")
-
-        if self._wait_left_s() <= 0:
-            self.fail(error)
-        elif not self._has_warned:
-            self._has_warned = True
-            log.warning("Still waiting for the lock %r. %s", self.name, error.message)
 
     def _wait_left_s(self) -> float:
-        return self._began_at + self._wait_s - boot_clock_s()
+        return max(0, self._gives_up_at - boot_clock_s())
 
-    def _busy(self, why: str) -> LockBusy:
-        return LockBusy(f"The lock {self.name!r} is busy. {why} Try again, or wait longer.")
+    def _refuse(self, why: str) -> None:
+        self.fail(LockBusy(f"The lock {self.name!r} is busy. {why} Try again, or wait longer."))
 
     def _lose(self, why: str) -> None:
         self._why_lost = self._why_lost or why
         self.lost_at = min(self.lost_at, boot_clock_s())
-        self._stop_sending()
+        self._stop()
         self.on_change()
 
-    def _stop_sending(self) -> None:
-        self._locks.running.discard(self)
+    def _stop(self) -> None:
+        """Send no further requests, and let the next attempt of this client have its turn."""
         if self._timer is not None:
             self._timer.cancel()
         for task in self._tasks:
             task.cancel()
+        self._locks.leave(self)
 
     async def _release(self) -> None:
-        self._stop_sending()
-        locks = self._locks
-        try:
-            if self._has_sent:
-                self._has_sent = False
-                with suppress(TimeoutError, WaypostError):
-                    async with locks.channel.unless_silent():
-                        await locks.requests.send(wire.LOCK, lambda: self._request("release"))
-        finally:
-            if self._turn is not None:
-                self._turn.release()
-                self._turn = None
+        self._stop()
+        if self._has_sent:
+            self._has_sent = False
+            with suppress(TimeoutError, WaypostError):
+                async with self._locks.channel.unless_silent():
+                    await self._locks.requests.send(wire.LOCK, lambda: self._request("release"))

@@ -107,6 +107,9 @@ class Channel:
         self._listener: ChannelListener
         self._task: asyncio.Task[None]
 
+        # Called after the listener has restored its state on a new connection.
+        self.on_connected: Callable[[], None] = lambda: None
+
         # Information from the registry
         self.cluster = ""
 
@@ -476,6 +479,7 @@ class Channel:
         # Wake the waiters first, so that their requests are sent together with the listener's.
         self._notify_waiters()
         self._listener.connected(connection)
+        self.on_connected()
         if connection.is_going_away:  # The node asked the client to leave before on_going was set.
             connection.on_going()
 
