@@ -28,9 +28,10 @@ class Proof(NamedTuple):
 
 
 PROOFS = (
-    Proof("mutation tests", 0.26, ["-m", "tests.mutants"], "--seconds"),
+    Proof("mutation tests", 0.21, ["-m", "tests.mutants"], "--seconds"),
     Proof("whole system on virtual time", 0.15, ["-m", "tests.virtual"], "--seconds"),
     Proof("changes of access", 0.05, ["-m", "tests.virtual", "access"], "--seconds"),
+    Proof("keys and locks", 0.05, ["-m", "tests.virtual", "keys"], "--seconds"),
     Proof("Raft simulation", 0.14, ["-m", "simulator", "--engine", "raft"], "--seeds"),
     Proof("Paxos simulation", 0.14, ["-m", "simulator", "--engine", "paxos"], "--seeds"),
     Proof(

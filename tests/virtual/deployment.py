@@ -16,7 +16,7 @@ import math
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
@@ -24,6 +24,7 @@ from typing import Any, Final, Literal, NamedTuple
 from msgspec.structs import replace
 
 from tests.support.waiting import wait_until
+from tests.virtual.etcd import Store
 from tests.virtual.programs import (
     LOGIN_S,
     Agent,
@@ -31,6 +32,7 @@ from tests.virtual.programs import (
     ConsulProvider,
     Consumer,
     DnsConsumer,
+    Etcd,
     Issuer,
     Node,
     Program,
@@ -47,8 +49,16 @@ from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._base.protocol.native.provider_wire import Drained
-from waypost._client.admin import request_access, request_cluster, request_configuration
+from waypost._client.admin import (
+    read_backup,
+    request_access,
+    request_cluster,
+    request_configuration,
+)
 from waypost._server.cluster.node_config import NodeConfig
+from waypost._server.cluster.restore import restore
+from waypost._server.engine.etcd.registry_setup import init_registry
+from waypost._server.etcd_client.client import EtcdClient
 from waypost._server.pki.operator_token import operator_token
 from waypost._server.registry.auth.seen_clients import RECENT_S
 from waypost.errors import WaypostError
@@ -141,7 +151,13 @@ class Deployment:
 
     @property
     def leader(self) -> Node:
-        """The node that most nodes follow, or the first one during an election."""
+        """The node that most nodes follow, or the first one during an election.
+
+        On etcd, it is the node that expires the sessions of lost nodes.
+        """
+        for node in self.nodes:
+            if node.is_ready and node.server.node.engine.is_expirer:
+                return node
         names = [each.server.node.leader for each in self.nodes if each.is_ready]
         return max(self.nodes, key=lambda node: names.count(node.name))
 
@@ -157,19 +173,28 @@ class Deployment:
     async def start_cluster(
         self, names: Sequence[str] = "abc", *, engine: str = "raft", logins: bool = False
     ) -> None:
-        """Start secured nodes. With ``logins``, Python clients use JWTs instead of tokens."""
+        """Start secured nodes. With ``logins``, Python clients use JWTs instead of tokens.
+
+        The nodes of the engine "etcd" are diskless.
+        """
         secret = self._write("secret", secrets.token_hex())
         nodes = [Node(name, apis=("consul",)) for name in names]
+        if engine == "etcd":
+            await self._start(etcd := Etcd())
+            with closing(EtcdClient(etcd.settings)) as client:
+                await init_registry(client, etcd.settings.prefix)
         for node in nodes:
-            node.config = NodeConfig(
-                name=node.name,
-                address=node.address,
-                data_dir=str(self._directory / node.name),
-                initial_cluster={each.name: each.address for each in nodes},
-                engine=engine,
-                secret_file=str(secret),
-                must_be_secured=True,
+            config = NodeConfig(
+                name=node.name, address=node.address, secret_file=str(secret), must_be_secured=True
             )
+            if engine == "etcd":
+                node.config = replace(config, etcd=etcd.settings)
+            else:
+                data_dir = str(self._directory / node.name)
+                members = {each.name: each.address for each in nodes}
+                node.config = replace(
+                    config, data_dir=data_dir, initial_cluster=members, engine=engine
+                )
         await self._start(*nodes)
         self._fingerprint = nodes[0].server.node.fingerprint
         await self._allow(_APPS, Grants(register=("*",), resolve=("*",)))
@@ -261,6 +286,48 @@ class Deployment:
             await program.process.terminate()
         program.launch()
         await self._ready(program)
+
+    async def back_up(self) -> Path | Store:
+        """Save a snapshot of the registry, or of its etcd."""
+        for etcd in self.of(Etcd):
+            return etcd.store.backup()
+
+        async def save(server: str, file: Path) -> None:
+            file.write_bytes(b"".join([each async for each in read_backup(server, "linearizable")]))
+
+        file = self._directory / f"backup-{next(self._numbers)}"
+        await wait_until(lambda: self._request(save, file), timeout_s=_READY_S)
+        return file
+
+    async def restore(self, backup: Path | Store) -> None:
+        """Kill all nodes, start the first one from a backup, and then let the others join it."""
+        first, *others = self.nodes
+        for program in (*self.nodes, *self.of(Etcd)):
+            program.process.kill()
+
+        if isinstance(backup, Store):
+            (etcd,) = self.of(Etcd)
+            etcd.store = backup
+            await etcd.start()
+            first.config = replace(first.config, accept_data_loss=True)
+        else:
+            for node in self.nodes:
+                data_dir = str(self._directory / f"{node.name}-{next(self._numbers)}")
+                seeds = () if node is first else (first.address,)
+                node.config = replace(
+                    node.config, data_dir=data_dir, initial_cluster={}, seeds=seeds
+                )
+            secret = Path(first.config.secret_file).read_text()
+            restore(backup, Path(first.config.data_dir), name=first.name, secret=secret)
+
+        for node in (first, *others):
+            node.launch()
+            await self._ready(node)
+        first.config = replace(first.config, accept_data_loss=False)
+
+    async def revoke(self, name: str) -> bool:
+        """Try once to revoke an identity, and return True if that has succeeded."""
+        return await self._request(request_access, AccessRequest("revoke", name, anyway=True))
 
     async def rotate_tokens(self) -> None:
         """Rotate the agents' default token, and the first token of each Python application.
@@ -385,6 +452,15 @@ class Deployment:
         with self._fault("cut", self.neighbors(programs)):
             machines = dict.fromkeys(each.machine for each in programs)
             link = self.world.network.cut(machines, [n.machine for n in self.nodes], **options)
+            yield
+            link.repair()
+
+    @contextmanager
+    def isolated(self, node: Node) -> Iterator[None]:
+        """Cut a node off from the other nodes and from etcd, but not from its clients."""
+        with self._fault("cut", [node]):
+            others = [each.machine for each in (*self.nodes, *self.of(Etcd))]
+            link = self.world.network.cut([node.machine], others)
             yield
             link.repair()
 

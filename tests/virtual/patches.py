@@ -24,6 +24,7 @@ import greenlet
 import jwt.api_jwt
 import pytest
 
+from tests.virtual import etcd
 from tests.virtual.clocks import running
 from tests.virtual.network import Socket, TcpSocket, UdpSocket
 from waypost._base.net import free_ports as ports
@@ -41,6 +42,8 @@ from waypost._server.cluster import scheduled_backups
 from waypost._server.cluster.data_directory import WatchedDisk
 from waypost._server.engine import member_runner
 from waypost._server.engine.disk_thread import _TIMEOUT_S, DiskThread
+from waypost._server.etcd_client import channels
+from waypost._server.etcd_client import client as etcd_client
 
 if TYPE_CHECKING:
     from tests.virtual.world import Process
@@ -91,6 +94,11 @@ def apply(undo: ExitStack, seed: int) -> None:
     replace(asyncio, "run", lambda process, main: _ClientLoop(process).wait(main))
     replace(member_runner, "DiskThread", _Disk)
     replace(WatchedDisk, "watch", lambda *_: None)
+
+    replace(etcd_client, "load_grpc", lambda _: None)
+    replace(etcd_client, "messages_of", etcd.messages_of)
+    replace(channels, "_credentials", lambda *_: "none")
+    replace(channels.Channels, "_channel", etcd.open_channel)
 
     for name in {"fsync", "fdatasync"} & vars(os).keys():
         replace(os, name, lambda *_: None)

@@ -29,6 +29,7 @@ from tests.support.access import without_principal
 from tests.support.extensions import enabled_apis
 from tests.support.jwts import sign
 from tests.support.waiting import wait_until
+from tests.virtual import etcd
 from tests.virtual.world import Process, current_world, inside
 from waypost._base.protocol.access.connection_string import parse_connection_string
 from waypost._base.protocol.calls.call_settings import PolicyName
@@ -41,6 +42,7 @@ from waypost._client.registry import core_of
 from waypost._server.app import Server
 from waypost._server.cluster.node_config import NodeConfig
 from waypost._server.config import NATIVE_PORT, ServerConfig
+from waypost._server.etcd_client.settings import EtcdSettings
 from waypost.integrations.httpx2 import AsyncTransport
 
 LOGIN_S: Final = 30
@@ -131,6 +133,19 @@ class Node(Program):
             yield
         finally:
             await server.stop()
+
+
+class Etcd(Program):
+    """A model of etcd, which requires a login."""
+
+    def __init__(self) -> None:
+        super().__init__("etcd")
+        self.store = etcd.Store()
+        endpoint = f"https://{self.ip}:{etcd.PORT}"
+        self.settings = EtcdSettings(endpoints=(endpoint,), user="waypost", password="password")
+
+    def _running(self) -> Any:
+        return etcd.Server(self.store).running()
 
 
 class Agent(Program):

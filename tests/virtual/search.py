@@ -10,13 +10,18 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from simulator.checkers.minimise import ddmin
-from tests.virtual import access, sequences
+from tests.virtual import access, histories, sequences
 from tests.virtual import steps as incidents
 from tests.virtual.deployment import Deployment
 from tests.virtual.verdict import Finding, count_calls
 from tests.virtual.world import VirtualWorld
 
-KINDS: Final = {"incidents": incidents, "deploys": sequences, "access": access}
+KINDS: Final = {
+    "incidents": incidents,
+    "deploys": sequences,
+    "access": access,
+    "keys": histories,
+}
 """The modules that generate and perform each kind of scenario."""
 _SCENARIO_S: Final = 2400
 """A scenario that takes longer is stuck. Three deploys and the healing can need 2,160 s."""
