@@ -11,6 +11,7 @@ lazy from rich.text import Text
 
 import waypost
 from waypost._apps.client_log import log_events, log_warnings
+from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.key_names import full_key, quoted_key
 from waypost._base.protocol.native.key_list import ListedKey
 from waypost._cli import exits, output
@@ -96,6 +97,9 @@ def _read_input(context: click.Context) -> bytes:
             f"The input exceeds the limit of {VALUE_BYTES_MAX} bytes for a value. Split it across "
             "several keys."
         )
+
+    if value.endswith(b"\n") and value.count(b"\n") == 1:  # As from 'echo', or from an editor
+        warn("The value ends with a newline, which is stored too. To avoid that, use 'printf %s'.")
     return value
 
 
@@ -109,7 +113,7 @@ async def put(registry: waypost.Registry, name: str, value: bytes, revision: int
 
     \b
         waypost key put shop/limit 20
-        waypost key put shop/password - < password.txt
+        printf %s "$PASSWORD" | waypost key put shop/password -
         waypost key put -- shop/offset -5
 
     \b

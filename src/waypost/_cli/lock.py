@@ -1,6 +1,7 @@
 """The arguments of the ``waypost lock`` command."""
 
 from collections.abc import Sequence
+from typing import Final
 
 import click
 
@@ -8,18 +9,25 @@ from waypost._apps.run.locked import run_locked
 from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._cli.options import duration, namespace_option, server_option
 
+_USAGE: Final = "Put the command after --, as in 'waypost lock shop/report -- ./report'."
+
 
 class _LockCommand(click.Command):
     """Parses only the arguments before ``--``, and passes the rest unchanged as ``command``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
-        rest = super().parse_args(ctx, args[:end])
+        try:
+            rest = super().parse_args(ctx, args[:end])
+        except click.NoSuchOption:
+            if "--" not in args:  # The option is probably the command's.
+                ctx.fail(_USAGE)
+            raise
         command = ctx.params["command"] = args[end + 1 :]
 
         has_command = bool(command) and command[0] != ""
         if (rest or not has_command) and not ctx.resilient_parsing:
-            ctx.fail("Put the command after --, as in 'waypost lock shop/report -- ./report'.")
+            ctx.fail(_USAGE)
         return rest
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:

@@ -61,6 +61,17 @@ def test_any_bytes_pass_through_pipes(cli: Cli, shop: str) -> None:
     assert subprocess.check_output([*WAYPOST, "key", "get", "shop/a"], env=env) == value
 
 
+def test_newline_from_echo_is_stored_with_a_warning(cli: Cli, shop: str) -> None:
+    put = [*WAYPOST, "key", "put", "shop/a", "-"]
+
+    done = subprocess.run(
+        put, input=b"on\n", env=cli.env_for(shop), capture_output=True, check=True
+    )
+
+    assert b"ends with a newline" in done.stderr
+    assert json.loads(done.stdout)["bytes"] == 3
+
+
 @pytest.mark.skipif(sys.platform == "win32", reason="Windows has only Unicode arguments.")
 def test_argument_that_is_not_utf8_is_stored_unchanged(site: Site) -> None:
     assert key(site, "put", "shop/a", os.fsdecode(b"\xff")).code == 0

@@ -239,6 +239,7 @@ def test_command_reads_the_terminal_and_survives_ctrl_z(cli: Cli, holder: str, n
         ("jobs/a -- no-such-program", 127, "command not found"),
         (f"jobs/a -- {os.devnull}", 126, "not executable"),
         ("jobs/a echo started", 64, "after --"),
+        ("jobs/a echo -n started", 64, "after --"),
         ("jobs/a --ttl 1s -- echo started", 64, "TTL"),
         ("other/a -- echo started", 4, "other/a"),
     ],

@@ -444,14 +444,27 @@ def denied_lookup(identity: Identity, service: ServiceName) -> OperationDenied:
 def denied_read(identity: Identity, read: ReadKey) -> OperationDenied:
     """Build the error for a forbidden read of a key, or of all keys under a prefix."""
     what = f"read the {'keys under' if read.is_prefix else 'key'} {quoted_key(read.key)}"
-    return denied(identity, what, _key_option(identity, "--keys-read", read))
+    return _denied_key(identity, what, "--keys-read", read)
 
 
-def _key_option(identity: Identity, option: str, operation: ReadKey | PutKey | DropKey) -> str:
-    """Return the option that grants exactly the keys of an operation, or "" if none is safe."""
-    namespace, _, name = operation.key.partition("/")
-    if namespace != identity.grants.namespace:
-        return ""  # Only a grant for all namespaces would do, which is rarely what an admin wants.
+def _denied_key(
+    identity: Identity, what: str, option: str, operation: ReadKey | PutKey | DropKey
+) -> OperationDenied:
+    namespace, _, _ = operation.key.partition("/")
+    if namespace == identity.grants.namespace or identity.name in WITHOUT_TOKEN:
+        return denied(identity, what, _key_option(option, operation))
+
+    # Only a grant for all namespaces would do, which is rarely what an admin wants.
+    return OperationDenied(
+        what,
+        f"The identity {identity.name!r} lacks permission to {what}, because its grants are for "
+        "another namespace. Use an identity that 'waypost allow' has created in the key's one.",
+    )
+
+
+def _key_option(option: str, operation: ReadKey | PutKey | DropKey) -> str:
+    """Return the option that grants exactly the keys of an operation."""
+    _, _, name = operation.key.partition("/")
 
     # The client chooses the name, which must not become a wildcard or code in an admin's shell.
     is_plain = re.fullmatch(r"(\w[\w./:@=+,-]*)?", name) and len(name) <= _SHOWN_NAME_MAX
@@ -468,7 +481,7 @@ def denied_command(identity: Identity, command: Command) -> OperationDenied:
     if isinstance(command, PutKey | DropKey) and not _covers_key(
         identity, identity.grants.keys, command
     ):
-        return denied(identity, what, _key_option(identity, "--keys", command))
+        return _denied_key(identity, what, "--keys", command)
 
     grants = identity.grants
     # The pattern "*" covers one namespace. Say so if a grant for all of them would be enough.
