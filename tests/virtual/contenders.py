@@ -260,9 +260,11 @@ class Contender(Program):
             while self.holds_on:
                 await asyncio.sleep(0.25)
         finally:
-            if not holding.is_believed:  # Take as long to stop as a command may.
-                await asyncio.sleep(holding.stopped_at_s - now())
-            holding.ended_s = now()
+            try:
+                if not holding.is_believed:  # Take as long to stop as a command may.
+                    await asyncio.sleep(holding.stopped_at_s - now())
+            finally:  # After a pause, the loss may cancel that wait.
+                holding.ended_s = now()
 
     async def _use_keys(self, registry: waypost.Registry) -> None:
         rng, record = self._rng, self._history.record
