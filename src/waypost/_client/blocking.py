@@ -641,8 +641,7 @@ class BlockingRegistry:
 
         Args:
             name: The name of the lock, which is also a key, such as "shop/report". The lock does
-                not change that key's value. A second block for the same name waits for the first,
-                even in the same thread.
+                not change that key's value. The lock is not reentrant.
             ttl: The time after which the lock of a dead holder is free, in seconds (5 to 60).
             wait: How long to wait for the lock, in seconds. 0 tries once. None waits without a
                 limit, also for an unreachable registry.
@@ -652,7 +651,7 @@ class BlockingRegistry:
 
         Raises:
             Invalid: An argument is invalid.
-            LockBusy: The lock did not become free within ``wait``.
+            LockBusy: The lock did not become free within ``wait``, or an enclosing block holds it.
             LockLost: The lock was lost during the block.
             Denied: The token may not write this key.
             Rejected: The cluster version is below 4.

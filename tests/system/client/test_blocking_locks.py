@@ -93,6 +93,13 @@ def test_check_and_the_end_of_the_block_report_a_loss(registry: waypost.Blocking
         lock.check()
 
 
+def test_nested_block_is_refused_instead_of_waiting(registry: waypost.BlockingRegistry) -> None:
+    with registry.lock(NAME) as lock, registry.lock(f"{NAME}-2"):
+        with pytest.raises(waypost.LockBusy, match="not reentrant"), registry.lock(NAME):
+            pass
+        lock.check()
+
+
 def test_second_block_of_one_call_is_refused(registry: waypost.BlockingRegistry) -> None:
     block = registry.lock(NAME)
     with block:

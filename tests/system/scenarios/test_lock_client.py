@@ -219,6 +219,16 @@ async def test_errors_of_the_block_pass_through(
         lock.check()
 
 
+async def test_nested_block_is_refused_but_a_child_task_waits(registry: waypost.Registry) -> None:
+    async with registry.lock(NAME) as lock:
+        with pytest.raises(waypost.LockBusy, match="not reentrant"):
+            await take(registry)
+        child = asyncio.create_task(take(registry))
+        await advance(2)
+
+    assert await child > lock.token
+
+
 async def test_second_block_of_one_call_is_refused(registry: waypost.Registry) -> None:
     block = registry.lock(NAME)
     async with block as lock:

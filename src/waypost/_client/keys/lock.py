@@ -1,6 +1,7 @@
 """The handle of a lock, and the ``with`` blocks that hold one in asyncio and in blocking code."""
 
 import asyncio
+import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import (
     AbstractAsyncContextManager,
@@ -9,11 +10,16 @@ from contextlib import (
     contextmanager,
     suppress,
 )
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, Final
 
 from waypost._base.os.client_thread import client_loop_of
 from waypost._client.keys.lock_attempt import LockAttempt
-from waypost.errors import Invalid
+from waypost.errors import Invalid, LockBusy
+
+# The open blocks of this context, each with its task or thread. Neither would suffice alone: a new
+# task inherits the context, and a pool's thread can begin blocks for several requests.
+_BLOCKS: Final = ContextVar[tuple[tuple[int, LockAttempt], ...]]("waypost locks", default=())
 
 
 class Lock:
@@ -88,8 +94,20 @@ class _Block(_SingleUse[AbstractContextManager[Lock]]):
         return self._manager.__exit__(*error)
 
 
+def _refuse_nesting(attempt: LockAttempt, owner: int) -> None:
+    """Raise ``LockBusy`` if a task or thread would wait forever for its own lock."""
+    held = [earlier for by, earlier in _BLOCKS.get() if by == owner and earlier.loss is None]
+    if any(earlier.wants_same_lock(attempt) for earlier in held):
+        raise LockBusy(
+            f"The lock {attempt.name!r} is held by an enclosing block, and is not reentrant. Take "
+            "it only once."
+        )
+    _BLOCKS.set(tuple((owner, each) for each in (*held, attempt)))
+
+
 @asynccontextmanager
 async def _hold(attempt: LockAttempt) -> AsyncGenerator[Lock]:
+    _refuse_nesting(attempt, id(asyncio.current_task()))
     lock = Lock(attempt)
     loop = asyncio.get_running_loop()
     scope = asyncio.timeout(None)
@@ -120,6 +138,7 @@ async def _hold(attempt: LockAttempt) -> AsyncGenerator[Lock]:
 
 @contextmanager
 def _hold_blocking(attempt: LockAttempt) -> Generator[Lock]:
+    _refuse_nesting(attempt, threading.get_ident())
     lock = Lock(attempt)
     try:
         client_loop_of(attempt).wait(attempt.acquire())

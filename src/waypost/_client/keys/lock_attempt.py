@@ -19,6 +19,7 @@ from typing import Final
 from waypost._base.os.boot_clock import boot_clock_s
 from waypost._base.os.client_thread import CLOSED, ClientLoop, on_client_loop
 from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.tasks import start_task
 from waypost._base.os.threads import OsFuture
 from waypost._base.protocol.access.key_names import full_key
 from waypost._base.protocol.native import wire
@@ -162,6 +163,9 @@ class LockAttempt:
             return None
         return LockLost(f"The lock {self.name!r} is no longer held. {why}")
 
+    def wants_same_lock(self, other: LockAttempt) -> bool:
+        return (self._locks, self.name) == (other._locks, other.name)
+
     @on_client_loop
     async def acquire(self) -> None:
         """Wait until the lock is held. The errors are those of ``Registry.lock``."""
@@ -223,7 +227,7 @@ class LockAttempt:
         long_polls = self._locks.long_polls
         may_wait = not self.token and len(long_polls) < _LONG_POLLS_MAX
         wait_s = min(RENEW_S, self._wait_left_s()) if may_wait else 0
-        task = asyncio.create_task(self._confirm(connection, wait_s))
+        task = start_task("lock", lambda: self._confirm(connection, wait_s))
         for tasks in (self._tasks, long_polls) if wait_s else (self._tasks,):
             tasks.add(task)
             task.add_done_callback(tasks.discard)
