@@ -67,7 +67,7 @@ async def test_wait_for_a_held_lock_ends_on_time(
     async with (registry if is_own else rival).lock(NAME) as held:
         began_s = now_s()
         with pytest.raises(waypost.LockBusy, match="holds"):
-            await take(registry, wait=wait)
+            await asyncio.create_task(take(registry, wait=wait))  # This task could not nest it.
 
         assert now_s() - began_s == pytest.approx(wait + 0.05, abs=0.05)
         assert sessions(deployment) == 1

@@ -12,6 +12,7 @@ from contextlib import (
 )
 from contextvars import ContextVar
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from waypost._base.os.client_thread import client_loop_of
 from waypost._client.keys.lock_attempt import LockAttempt
@@ -19,7 +20,8 @@ from waypost.errors import Invalid, LockBusy
 
 # The open blocks of this context, each with its task or thread. Neither would suffice alone: a new
 # task inherits the context, and a pool's thread can begin blocks for several requests.
-_BLOCKS: Final = ContextVar[tuple[tuple[int, LockAttempt], ...]]("waypost locks", default=())
+_Blocks = WeakKeyDictionary[LockAttempt, int]
+_BLOCKS: Final = ContextVar[_Blocks]("waypost locks")
 
 
 class Lock:
@@ -95,14 +97,18 @@ class _Block(_SingleUse[AbstractContextManager[Lock]]):
 
 
 def _refuse_nesting(attempt: LockAttempt, owner: int) -> None:
-    """Raise ``LockBusy`` if a task or thread would wait forever for its own lock."""
-    held = [earlier for by, earlier in _BLOCKS.get() if by == owner and earlier.loss is None]
-    if any(earlier.wants_same_lock(attempt) for earlier in held):
-        raise LockBusy(
-            f"The lock {attempt.name!r} is held by an enclosing block, and is not reentrant. Take "
-            "it only once."
-        )
-    _BLOCKS.set(tuple((owner, each) for each in (*held, attempt)))
+    """Raise ``LockBusy`` if a task or thread would wait for its own lock."""
+    blocks = _Blocks({attempt: owner})
+    for earlier, earlier_owner in _BLOCKS.get(_Blocks()).items():
+        if earlier_owner != owner or earlier.loss is not None:
+            continue
+        if earlier.wants_same_lock(attempt):
+            raise LockBusy(
+                f"The lock {attempt.name!r} is held by an enclosing block, and is not reentrant. "
+                "Take it only once."
+            )
+        blocks[earlier] = owner
+    _BLOCKS.set(blocks)
 
 
 @asynccontextmanager
