@@ -139,6 +139,11 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations: {summary: "A run of the job {{ $labels.program }} holds up the next one.", runbook: "docs/reference/runbook.md#waypostjoboverdue"}
+      # The problem itself begins only five minutes after the run was due.
+      - alert: WaypostJobMissed
+        expr: max by (job) (waypost_problems{kind="JobMissed"}) > 0
+        labels: {severity: warning}
+        annotations: {summary: "A scheduled job has not started.", runbook: "docs/reference/runbook.md#waypostjobmissed"}
       - alert: WaypostReplicaMissing
         expr: max by (job) (waypost_problems{kind="ReplicaMissing"}) > 0
         for: 5m

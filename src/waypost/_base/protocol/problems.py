@@ -35,6 +35,7 @@ KINDS: Final = (
     "WorkerDegraded",
     "JobFailed",
     "JobOverdue",
+    "JobMissed",
     "ReplicaMissing",
     "ReplicaUnrecorded",
     "ProgramStopped",
