@@ -27,7 +27,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from waypost._base.protocol.versioned import since
-from waypost._base.protocol.versions import V1, V2
+from waypost._base.protocol.versions import V1, V2, V4
 from waypost.model import ServiceName, namespace_of
 
 # The maximum size of a record, which fits 30 programs on 50 machines with their histories.
@@ -67,6 +67,13 @@ class Placement(msgspec.Struct, frozen=True, kw_only=True):
     machine_id: Annotated[str, since(V2)] = ""
     # The machine's earlier names, which its running replicas and its tokens may still have.
     former_names: Annotated[tuple[str, ...], since(V2)] = ()
+    # For a scheduled job, the time until its timer next elapses, by the machine's clock. It counts
+    # from the first write that has it for this version, so measure it just before that write, and
+    # not before the timer runs. Later writes may repeat it. It is None if no run is expected.
+    due_in_ms: Annotated[int | None, since(V4)] = None
+    # The longest time between two runs of the schedule, or 0 if that is unknown or the schedule
+    # ends. After an outage of the registry, a run is expected within this time.
+    gap_ms: Annotated[int, since(V4)] = 0
 
 
 class RecordedProgram(msgspec.Struct, frozen=True, kw_only=True):

@@ -183,7 +183,8 @@ class RecordRun(msgspec.Struct, frozen=True, array_like=True, tag=73, gc=False):
     session: SessionId = ""
     exit_code: int | None = None
     failure: str = ""  # How the process failed, such as "exited with code 3", or "" if it did not.
-    # The time until the next run is due, if the process runs and is a job with a schedule.
+    # The time until a scheduled job's next run is due by its machine's clock, or None if none is.
+    # A start counts to the first time after the start, and an end to the first time after the end.
     due_in_ms: int | None = None
 
 

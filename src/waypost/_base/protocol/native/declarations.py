@@ -1,7 +1,7 @@
 """The entries that ``waypost apply`` stores in the registry, and their sources."""
 
 import re
-from typing import Final, Literal, Self
+from typing import Annotated, Final, Literal, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -10,6 +10,8 @@ from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.access.trust_rules import TrustRule
 from waypost._base.protocol.calls.call_settings import CallSettings
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
+from waypost._base.protocol.versioned import since
+from waypost._base.protocol.versions import V4
 
 WEBHOOKS: Final = ("check_url", "notify_url")  # The fields of a rollout plan that hold a URL.
 
@@ -72,10 +74,13 @@ class DeclaredWorker(msgspec.Struct, frozen=True, kw_only=True):
     """A program that is expected to run all the time, without an address."""
 
     min_instances: int = 1  # The number of replicas below which the worker has a problem.
+    singleton: Annotated[bool, since(V4)] = False  # Whether only the holder of a lock is active.
 
 
 class DeclaredJob(msgspec.Struct, frozen=True, kw_only=True):
     """A program whose runs are expected to succeed."""
+
+    singleton: Annotated[bool, since(V4)] = False  # Whether one machine runs it for all.
 
 
 Entry = DeclaredService | DeclaredWorker | DeclaredJob | Grants | TrustRule

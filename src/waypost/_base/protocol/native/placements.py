@@ -70,7 +70,15 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     is_paused: bool = False
     """Whether the program has ``replicas = 0`` here. Without a process, it is then ``done``."""
     label: str = ""
-    """The state as it is shown to people: ``crashing``, ``paused``, or else ``state``."""
+    """The state for people: ``crashing``, ``paused``, ``standby``, ``missed``, or ``state``."""
+    is_singleton: bool = False
+    """Whether the program runs on at most one machine at a time."""
+    is_standby: bool = False
+    """Whether a singleton worker's replica only waits for the lock here."""
+    is_missed: bool = False
+    """Whether a scheduled run of the job has not started. The state is then ``failed``."""
+    why: str = ""
+    """A sentence with advice if the memory limit has recently killed the program here, or ""."""
 
     def __post_init__(self) -> None:
         # Decoding runs this too, which completes the response of a node that sends no label.
@@ -79,6 +87,10 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
             label = "crashing"
         elif self.is_paused and label == "done":
             label = "paused"
+        elif self.is_standby and label == "running":
+            label = "standby"
+        elif self.is_missed and label == "failed":
+            label = "missed"
         msgspec.structs.force_setattr(self, "label", label)
 
 

@@ -9,6 +9,10 @@ REPLICAS_MAX: Final = 100
 
 # The failure of a program that was asked to stop, and took too long. It is no crash.
 KILLED_AT_STOP: Final = "was killed, because it had not stopped within its drain"
+# The failure of a singleton that `waypost run` has stopped to keep it single. It is no crash.
+LOST_LOCK: Final = "was stopped, because it had lost its lock"
+
+_OVER_MEMORY: Final = "exceeded its memory limit"
 
 ProgramState = Literal[
     "running", "degraded", "down", "absent", "succeeded", "failed", "overdue", "never ran"
@@ -29,6 +33,8 @@ class ProgramRun(msgspec.Struct, frozen=True, gc=False):
     """The exit code, which is 128 + N after signal N, or None if it is not known."""
     failure: str
     """How the run has failed, such as "exited with code 3", or "" if it has not."""
+    is_standby: bool = False
+    """Whether the run is a singleton worker's, and waits for the lock to start the program."""
 
 
 class ProgramHealth(msgspec.Struct, frozen=True):
@@ -61,6 +67,15 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     If the request names this program, the list has all recorded runs instead. The running ones come
     first, and the others follow with the latest first.
     """
+    is_singleton: bool = False
+    """Whether the program runs on at most one machine at a time."""
+    is_missed: bool = False
+    """Whether a scheduled run of the job has not started. The state is then ``overdue``."""
+
+    @property
+    def label(self) -> str:
+        """The state as it is shown to people: ``missed``, or else ``state``."""
+        return "missed" if self.is_missed else self.state
 
 
 class ProgramList(msgspec.Struct, frozen=True):
@@ -68,6 +83,27 @@ class ProgramList(msgspec.Struct, frozen=True):
 
     programs: list[ProgramHealth]
     """The programs in the order of their names, those with a problem first."""
+
+
+def singleton_key(name: str) -> str:
+    """Return the key of a singleton's lock. Both are in one namespace, which ``name`` omits."""
+    return f"waypost/singleton/{name}"
+
+
+def holder_name(name: str, run_id: str) -> str:
+    """Return the program's name in a singleton's lock, which tells the registry the active run."""
+    # The id comes first, because a long name is cut.
+    return f"run {run_id} of {name}"
+
+
+def memory_failure(limit: str) -> str:
+    """Return the failure of a program that was killed at a memory limit, such as "500M"."""
+    return f"{_OVER_MEMORY} of {limit}, and was killed"
+
+
+def is_memory_failure(text: str) -> bool:
+    """Return True if a text contains a ``memory_failure``."""
+    return _OVER_MEMORY in text
 
 
 def not_a_service(name: str, kind: str) -> str:

@@ -28,6 +28,7 @@ class FailedStart(msgspec.Struct, frozen=True):
 
     instance: str  # The id with which the replica would have registered.
     exit_code: int
+    failure: str = ""  # The `memory_failure` if the memory limit has killed it, and otherwise "".
 
 
 class StandingRequest(msgspec.Struct, frozen=True):
