@@ -60,9 +60,11 @@ def entry_of(name: str, table: Table, environment: Environment) -> Entry:
         case ServiceTable():
             return _service_of(table, environment)
         case DeclaredWorkerTable():
-            return DeclaredWorker(**asdict(table))
+            return DeclaredWorker(
+                min_instances=table.min_instances, singleton=bool(table.singleton)
+            )
         case DeclaredJobTable():
-            return DeclaredJob()
+            return DeclaredJob(singleton=bool(table.singleton))
         case IdentityTable():
             return Grants(**asdict(table))
         case TrustTable():
@@ -155,9 +157,10 @@ def table_of(entry: Entry) -> Table:
                 calls=UNSET if entry.calls is None else _calls_table(entry.calls),
             )
         case DeclaredWorker():
-            return DeclaredWorkerTable(**asdict(entry))
+            singleton = entry.singleton or UNSET
+            return DeclaredWorkerTable(min_instances=entry.min_instances, singleton=singleton)
         case DeclaredJob():
-            return DeclaredJobTable()
+            return DeclaredJobTable(singleton=entry.singleton or UNSET)
         case Grants():
             return IdentityTable(**asdict(entry))
         case TrustRule():

@@ -13,8 +13,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from waypost._apps.file import variables
+from waypost._apps.file.memory import parse_memory
 from waypost._apps.file.options import Option, validate_options
 from waypost._apps.file.schedules import check_schedule
 from waypost._apps.file.tables import (
@@ -36,6 +38,7 @@ from waypost._base.protocol.access.identities import (
 )
 from waypost._base.protocol.access.key_names import full_key, validate_key_name
 from waypost._base.protocol.native.applications import identity_of
+from waypost._base.protocol.native.programs import singleton_key
 from waypost._base.protocol.versions import V4
 from waypost.errors import Invalid, Rejected, shortened
 from waypost.model import qualified, validate_service
@@ -136,8 +139,18 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         return self.kind == "job" and not self.schedule
 
     @property
+    def is_singleton(self) -> bool:
+        return bool(getattr(self.table, "singleton", False))
+
+    @property
+    def memory_bytes(self) -> int | None:
+        """The limit for each replica under a deploy, or None if it has none."""
+        return None if self.table.memory is UNSET else parse_memory(self.table.memory)
+
+    @property
     def uses_keys(self) -> bool:
-        return bool(self.table.keys or self.table.keys_read)
+        """Whether the program needs the registry's keys, as a singleton does for its lock."""
+        return bool(self.table.keys or self.table.keys_read) or self.is_singleton
 
     @property
     def variable_names(self) -> set[str]:
@@ -175,10 +188,14 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
             raise Invalid(f"The identity {name!r} is that of clients without a token. Rename it.")
 
         # The patterns have no variables, so expanding them only turns $$ into $.
+        keys = [variables.expanded(text, {}) for text in self.table.keys]
+        if self.is_singleton:
+            keys.append(singleton_key(qualified(self.name, namespace).lower().rpartition("/")[2]))
+
         grants = Grants(
             register=(self.name,),
             calls=tuple(self.dependencies),
-            keys=tuple(variables.expanded(text, {}) for text in self.table.keys),
+            keys=tuple(keys),
             keys_read=tuple(variables.expanded(text, {}) for text in self.table.keys_read),
             namespace=namespace,
         )
@@ -203,6 +220,12 @@ def program_of(
     _check_calls(table)
     _check_key_grants(table)
     _check_paths(table)
+    if table.memory is not UNSET:
+        parse_memory(table.memory)
+
+    # Writing the default must not give the program a new version.
+    if getattr(table, "singleton", UNSET) is False:
+        table = replace(table, singleton=UNSET)
 
     mtls = ""
     is_canary = False
@@ -296,8 +319,9 @@ def check_keys_supported(programs: Iterable[FileProgram], cluster_version: int) 
     """Raise ``Rejected`` if the cluster would refuse a program's requests about its keys."""
     for program in programs:
         if program.uses_keys and cluster_version < V4:
+            subject = "A singleton needs" if program.is_singleton else "A program's keys need"
             raise Rejected(
-                f"{program.place}: A program's keys need cluster version {V4}, but the cluster has "
+                f"{program.place}: {subject} cluster version {V4}, but the cluster has "
                 f"version {cluster_version}. Upgrade all nodes, then run 'waypost cluster upgrade'."
             )
 
@@ -322,7 +346,7 @@ def _check_variables(table: RunTable) -> None:
 
     Also reject a text without a variable, such as "2", in a key that expects a number or a boolean.
     """
-    for key in "calls", "after", *KEY_GRANTS:
+    for key in "calls", "after", "memory", *KEY_GRANTS:
         if variables_in(getattr(table, key)):
             raise Invalid(NO_VARIABLES, field=key)
 

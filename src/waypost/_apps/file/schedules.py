@@ -1,10 +1,12 @@
-"""Check the ``schedule`` of a job, which is a calendar event of systemd.time(7).
+"""Check and evaluate the ``schedule`` of a job, which is a calendar event of systemd.time(7).
 
-Only systemd knows the whole syntax, so a deploy also asks it. This module works on any machine. It
+Only systemd knows the whole syntax, so a deploy also asks it. The check works on any machine. It
 refuses the characters that do not belong in a timer, and translates a line of crontab(5).
 """
 
 import re
+import subprocess
+from datetime import UTC, datetime
 from typing import Final
 
 from waypost.errors import Invalid
@@ -34,6 +36,35 @@ _NICKNAMES: Final = {
 }
 _WEEKDAYS: Final = "Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"
 _MONTHS: Final = "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"
+
+# Matches a time in UTC, which has its own line on a machine in another zone.
+_ELAPSE: Final = re.compile(r"(?:Next elapse|Iter\S* #\d+|\(in UTC\)): \w+ ([\d-]+ [\d:]+) UTC")
+
+# The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
+_ANALYZE_S: Final = 5.0
+
+
+def next_times(schedule: str, after_s: float, count: int = 1) -> list[int]:
+    """Ask systemd for the first ``count`` Unix times of a schedule that are later than ``after_s``.
+
+    The list is shorter if the schedule ends, and empty if it is invalid or systemd is missing.
+    """
+    options = f"--base-time=@{int(after_s)}", f"--iterations={count}"
+    try:
+        analysis = subprocess.run(
+            ["systemd-analyze", "calendar", *options, "--", schedule],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=_ANALYZE_S,
+            check=False,
+        )
+    except OSError, subprocess.TimeoutExpired:
+        return []
+
+    times = (datetime.fromisoformat(text) for text in _ELAPSE.findall(analysis.stdout))
+    return [int(time.replace(tzinfo=UTC).timestamp()) for time in times]
 
 
 def check_schedule(schedule: str) -> None:

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from waypost._apps.file import value_types
+from waypost._apps.file.memory import MEMORY_PATTERN
 from waypost._apps.file.options import OPTIONS, Option
 from waypost._base.protocol.access.trust_rules import LEEWAY_MS, LIFETIME_MS
 from waypost._base.protocol.calls.call_settings import (
@@ -334,6 +335,15 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
             "'waypost deploy' deletes with it."
         ),
     ] = ()
+    memory: Annotated[
+        str | UnsetType,
+        _about(
+            """The limit for each replica, including about 40M for 'waypost run', such as "500M" """
+            """or "1.5G". K, M and G are powers of two. Only 'waypost deploy' enforces it, and """
+            "'waypost up' ignores it.",
+            pattern=MEMORY_PATTERN,
+        ),
+    ] = UNSET
     only: Annotated[
         Stage | UnsetType,
         _about(
@@ -354,13 +364,28 @@ class DeclaredWorkerTable(_Table, frozen=True, kw_only=True):
             maximum=RECORDED_MAX,
         ),
     ] = DeclaredWorker().min_instances
+    singleton: Annotated[
+        bool | UnsetType,
+        _about(
+            "Whether the worker runs on at most one of its machines, while the others wait to take "
+            "over. It stops while the registry has no quorum."
+        ),
+    ] = UNSET
 
 
 class DeclaredJobTable(_Table, frozen=True, kw_only=True):
     """A job without its program, as it appears in a file exported from the registry."""
 
+    singleton: Annotated[
+        bool | UnsetType,
+        _about(
+            "Whether a job with a schedule runs at most once for each time, on any of its machines "
+            "that is up. It stops or waits while the registry has no quorum."
+        ),
+    ] = UNSET
 
-class _ScheduleTable(_Table, frozen=True, kw_only=True):
+
+class _ScheduleTable(DeclaredJobTable, frozen=True, kw_only=True):
     schedule: Annotated[
         str,
         _about(
