@@ -50,8 +50,8 @@ def page() -> Iterator[str]:
     )
     yield table(("Key", "Type", "Default", "Description"), map(_row, _release_fields()))
     yield (
-        "Every value of a program, except `calls`, `keys`, `keys_read`, `after`, `only` and "
-        "`data`, may be a string with "
+        "Every value of a program, except `calls`, `keys`, `keys_read`, `after`, `only`, "
+        "`data`, `extends`, `memory` and `singleton`, may be a string with "
         '[variables](../how-to/up.md#use-variables), such as `replicas = "${COUNT:-2}"`.'
     )
     yield (
@@ -70,7 +70,8 @@ def page() -> Iterator[str]:
             yield (
                 "A worker or a job needs no `command` if it is only [declared](../how-to/monitor.md"
                 "#watch-workers-and-jobs), as in an export. It then has no other key than "
-                "`min_instances`. A name belongs to only one service, worker or job."
+                "`min_instances` and `singleton`. A name belongs to only one service, worker "
+                "or job."
             )
 
 

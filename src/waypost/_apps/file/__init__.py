@@ -8,6 +8,7 @@ A program's table takes three forms:
 
 1. ``files`` reads the TOML into the structs of ``tables``, whose keys for a program come from the
    ``options`` of ``waypost run``. ``entries`` converts the rest of the file for the registry.
+   ``inheritance`` resolves ``extends``, so that all later steps see plain tables.
 2. ``programs`` checks a table's constant values, and turns the table into a ``FileProgram``, which
    is the same on every machine.
 3. ``local_programs`` fills in the variables of one machine, also from ``.env`` (``env_file``),

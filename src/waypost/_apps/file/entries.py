@@ -60,15 +60,20 @@ def entry_of(name: str, table: Table, environment: Environment) -> Entry:
         case ServiceTable():
             return _service_of(table, environment)
         case DeclaredWorkerTable():
-            return DeclaredWorker(
-                min_instances=table.min_instances, singleton=bool(table.singleton)
-            )
+            return _worker_of(table)
         case DeclaredJobTable():
             return DeclaredJob(singleton=bool(table.singleton))
         case IdentityTable():
             return Grants(**asdict(table))
         case TrustTable():
             return _rule_of(name, table)
+
+
+def _worker_of(table: DeclaredWorkerTable) -> DeclaredWorker:
+    if table.singleton and table.min_instances > 1:
+        message = "At most one replica of a singleton is active. Remove the key."
+        raise Invalid(message, field="min_instances")
+    return DeclaredWorker(min_instances=table.min_instances, singleton=bool(table.singleton))
 
 
 def _service_of(table: ServiceTable, environment: Environment) -> DeclaredService:

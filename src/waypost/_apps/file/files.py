@@ -10,11 +10,13 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from waypost._apps.file.entries import entry_of
+from waypost._apps.file.inheritance import inherit
 from waypost._apps.file.order import check_order
 from waypost._apps.file.programs import (
     FileProgram,
     ProgramKind,
     check_constant_options,
+    invalid_inherited,
     program_of,
 )
 from waypost._apps.file.release_keys import ReleaseKeys, pop_release_keys
@@ -37,10 +39,12 @@ from waypost._base.protocol.native.declarations import (
     key_text,
 )
 from waypost._base.user_files import UnusableFile, read_user_file
-from waypost.errors import Denied, Invalid, Rejected, did_you_mean
+from waypost.errors import Denied, Invalid, Rejected, did_you_mean, shortened
 from waypost.model import qualified, validate_namespace
 
 DEFAULT_FILE: Final = "services.toml"
+
+_GENERATIONS_MAX: Final = 20  # Each `extends` in a chain takes some frames of Python's stack.
 
 
 class Written(NamedTuple):
@@ -125,7 +129,10 @@ def configuration_of(
 
         for key, written in _entries_of(file, document, namespace, environment):
             _add_once(entries, key, written)
-        for written_program in _programs_of(file, document):
+
+        # Parents come first, so that a mistake in a list is reported where it is written.
+        in_file = sorted(_programs_of(file, document), key=lambda program: program.generation)
+        for written_program in in_file:
             # The program stores the namespace that the files declare, if they declare one. The
             # caller's default namespace is not stored, and is used only for ``full_name``.
             program = _in_namespace(written_program, own_namespace)
@@ -164,7 +171,7 @@ def read_program(file: Path, name: str) -> FileProgram:
     """Return one program of a file, or raise ``Invalid``.
 
     Its options are not checked yet, because flags may replace or complete them. A mistake in
-    another program's table does not keep this one from starting.
+    another program's table does not keep this one from starting, unless this one extends it.
     """
     document = _parse(file)
     found = next(_programs_of(file, document, only=name), None)
@@ -300,14 +307,18 @@ def _entries_of(
 
 
 def _programs_of(
-    file: Path, document: dict[str, Any], only: str | None = None
+    file: Path, document: dict[str, Any], only: str | None = None, heirs: tuple[str, ...] = ()
 ) -> Iterator[FileProgram]:
-    """Yield the programs of a file. If ``only`` is not None, read just the tables of that name."""
+    """Yield the programs of a file. If ``only`` is not None, read just the tables of that name.
+
+    ``heirs`` is the chain of programs whose ``extends`` has led to that name.
+    """
     for name, values in _tables_in(file, document, "services").items():
         if only in (None, name):
             service = _convert(file, ("services", name), values, ServiceTable)
             if service.run is not UNSET:
-                yield _program_at(file, ("services", name, "run"), service.run, service)
+                key = "services", name, "run"
+                yield _program_at(file, document, key, service.run, heirs, service)
 
     for section, table_type in WORKER_AND_JOB_TABLES.items():
         for name, values in _tables_in(file, document, section).items():
@@ -316,22 +327,69 @@ def _programs_of(
             has_program = values != entry_values
             if has_program and only in (None, name):
                 table = _convert(file, (section, name), values, table_type)
-                yield _program_at(file, (section, name), table)
+                yield _program_at(file, document, (section, name), table, heirs)
 
 
 def _program_at(
-    file: Path, key: tuple[str, ...], table: RunTable, service: ServiceTable | None = None
+    file: Path,
+    document: dict[str, Any],
+    key: tuple[str, ...],
+    table: RunTable,
+    heirs: tuple[str, ...],
+    service: ServiceTable | None = None,
 ) -> FileProgram:
     """Return the program in the table that has the given key, or raise ``Invalid``."""
     section, name = key[:2]
     kind = cast("ProgramKind", section.removesuffix("s"))
     place = f"{file}: {key_text(key)}"
 
+    generation = 0
+    origins = dict[str, str]()
+    if table.extends is not UNSET:
+        parent = _parent_of(file, document, key, table.extends, (*heirs, name))
+        values = document[section][name]
+        table, origins = inherit(table, values["run"] if service else values, parent)
+        generation = parent.generation + 1
+
     try:
-        return program_of(file, name, place, table, kind, service)
+        program = program_of(file, name, place, table, kind, service)
     except Invalid as error:
+        if error.field in origins:
+            origin = origins[error.field]
+            raise invalid_inherited(name, origin, error.field, error.message) from None
         inner_key = error.field.split(".", 1)
         raise invalid_key(file, (*key, *inner_key), error.message) from None
+    return replace(program, generation=generation, origins=origins)
+
+
+def _parent_of(
+    file: Path, document: dict[str, Any], key: tuple[str, ...], name: str, heirs: tuple[str, ...]
+) -> FileProgram:
+    """Return the program that the table with the given key extends, or raise ``Invalid``."""
+    if name in heirs:
+        cycle = " extends ".join((*heirs[heirs.index(name) :], name))
+        message = f"The key makes a cycle ({cycle}). Remove it, or name another program."
+    elif len(heirs) > _GENERATIONS_MAX:
+        message = f"The chain has over {_GENERATIONS_MAX} steps. Extend its first program instead."
+    elif parent := next(_programs_of(file, document, only=name, heirs=heirs), None):
+        return parent
+    else:
+        message = _describe_missing_parent(file, document, name, heir=heirs[-1])
+    raise invalid_key(file, (*key, "extends"), message)
+
+
+def _describe_missing_parent(file: Path, document: dict[str, Any], name: str, heir: str) -> str:
+    if name in _tables_in(file, document, "services"):
+        run_table = key_text(("services", name, "run"))
+        return f"The service {name} has no program. Add [{run_table}], or name another program."
+
+    names = [other for section in NAMED_KINDS for other in _tables_in(file, document, section)]
+    if name in names:
+        return f"{name} is only declared. Give it a command, or name another program."
+
+    others = sorted(set(names) - {heir})
+    fix = did_you_mean(name, others) or " Name one of its services, workers or jobs."
+    return f"This file has no program {shortened(name, 80)!r}.{fix}"
 
 
 def _tables_in(file: Path, document: dict[str, Any], section: str) -> dict[str, Any]:

@@ -30,6 +30,7 @@ from waypost._apps.file.options import (
     without_empty,
 )
 from waypost._apps.file.programs import (
+    SINGLETON_REPLICAS,
     FileProgram,
     option_texts,
     parse_texts,
@@ -110,7 +111,14 @@ class _Scope:
         try:
             return variables.expanded(text, self.values, self.program.env_name)
         except Invalid as error:
-            raise self.program.invalid(key, error.message) from None
+            message = error.message
+            lacks_port = self.program.kind != "service" and "$PORT is not set" in message
+            if lacks_port and key in self.program.origins:
+                message = (
+                    f"Only a service has a $PORT. Give {self.program.name} its own value, or "
+                    "write ${PORT:-DEFAULT}."
+                )
+            raise self.program.invalid(key, message) from None
 
     def origin_of(self, name: str) -> str:
         """Return the place where a variable is set, for messages."""
@@ -353,6 +361,8 @@ def _replicas_of(program: FileProgram, scope: _Scope) -> int:
     if program.runs_once and not int(text):
         message = "A job without a schedule cannot be paused. Use 1, or remove the job."
         raise program.invalid("replicas", message)
+    if program.is_singleton and int(text) > 1:
+        raise program.invalid("replicas", SINGLETON_REPLICAS)
     return int(text)
 
 

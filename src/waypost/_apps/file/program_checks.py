@@ -21,7 +21,7 @@ _PROBE_S: Final = 0.2
 _ANY_PORT: Final = "1"  # Stands for $PORT until a replica has its own.
 
 # The variables that a program may get from Waypost, whose values are not known in advance.
-_SET_AT_START: Final = "PORT", "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
+_SET_AT_START: Final = "PYTHONPATH", "WAYPOST", "WAYPOST_SERVICE", *VARIABLES
 
 _FIXES_OF_SHARED_PORTS: Final = {
     "port": "Remove the key, and let the program listen on $PORT.",
@@ -69,6 +69,9 @@ def find_executable(program: LocalProgram, environment: Environment) -> Path | N
         Invalid: The file is missing or cannot run, or a variable of the command is not set.
     """
     known = {**dict.fromkeys(_SET_AT_START, ""), **environment, "PWD": str(program.directory)}
+    may_inherit_missing_port = program.generation > 0 and program.kind != "service"
+    if not may_inherit_missing_port:
+        known.setdefault("PORT", "")
     if program.table.data:
         known["STATE_DIRECTORY"] = str(program.data_folder)
     known |= program.upstreams

@@ -62,6 +62,11 @@ _COMMAND_PART: Final = re.compile(
 # The stand-in for a variable without a default. It is valid as a password, a path and a port.
 _UNKNOWN: Final = "00000"
 
+SINGLETON_REPLICAS: Final = (
+    "A singleton has one replica on each machine. Use 1, or 0 to pause it. For more standbys, add "
+    "machines."
+)
+
 ProgramKind = Literal["service", "worker", "job"]
 
 
@@ -95,6 +100,11 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
     command: tuple[str, ...]  # The words of the command, with their variables.
     # The services that each key of `upstreams` names, by the defaults of its variables.
     upstream_services: dict[str, list[str]]
+
+    # The number of `extends` that lead from this program to one without that key.
+    generation: int = 0
+    # The `place` at which each inherited value is written, by a key such as env.NAME.
+    origins: dict[str, str] = {}
 
     # The namespace that the file and the environment give to the program, or "".
     namespace: str = ""
@@ -159,6 +169,9 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
 
     def invalid(self, key: str, message: str) -> Invalid:
         """Return the error for a key of the table, or for the whole table if ``key`` is empty."""
+        if key in self.origins:
+            return invalid_inherited(self.name, self.origins[key], key, message)
+
         place = f"{self.place}.{key}" if key else self.place
         return Invalid(f"{place}: {message}", field=key)
 
@@ -190,7 +203,7 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
         # The patterns have no variables, so expanding them only turns $$ into $.
         keys = [variables.expanded(text, {}) for text in self.table.keys]
         if self.is_singleton:
-            keys.append(singleton_key(qualified(self.name, namespace).lower().rpartition("/")[2]))
+            keys.append(singleton_key(self.name.lower()))
 
         grants = Grants(
             register=(self.name,),
@@ -200,6 +213,11 @@ class FileProgram(msgspec.Struct, frozen=True, kw_only=True):
             namespace=namespace,
         )
         return name, validate_identity(name, grants)
+
+
+def invalid_inherited(heir: str, origin: str, key: str, message: str) -> Invalid:
+    """Return the error for a value that a program inherits from the table at ``origin``."""
+    return Invalid(f"{origin}.{key}, which {heir} inherits: {message}", field=key)
 
 
 def program_of(
@@ -248,7 +266,32 @@ def program_of(
 
     if not variables_in(program.schedule):
         check_schedule(program.schedule)
+    if program.is_singleton:
+        _check_singleton(program)
     return program
+
+
+def _check_singleton(program: FileProgram) -> None:
+    if program.runs_once:
+        raise Invalid(
+            "A job without a schedule runs once on each of its machines. Remove the key, and name "
+            "one machine in machines, or add a schedule.",
+            field="singleton",
+        )
+    if "/" in written_name(program.name):
+        raise Invalid(
+            "A singleton's lock is in the file's namespace. Remove the namespace from the "
+            'name, and write namespace = "NAME" above the first table.',
+            field="singleton",
+        )
+    if program.table.data:
+        raise Invalid(
+            "A singleton moves between machines, but its data would stay behind. Remove singleton "
+            "and name one machine in machines, or keep the data in a database.",
+            field="data",
+        )
+    if isinstance(program.table.replicas, int) and program.table.replicas > 1:
+        raise Invalid(SINGLETON_REPLICAS, field="replicas")
 
 
 def option_texts(table: RunTable) -> Iterator[tuple[Option, list[str]]]:

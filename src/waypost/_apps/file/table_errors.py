@@ -9,6 +9,7 @@ from typing import Any, Final
 
 import msgspec
 
+from waypost._apps.file.memory import MEMORY_FIX
 from waypost._apps.file.options import OPTIONS, with_keys
 from waypost._apps.file.tables import (
     DURATIONS,
@@ -97,6 +98,12 @@ def _describe_invalid_value(inner_key: tuple[str, ...], problem: str) -> str:
         return 'The value is invalid. Write "up" or "production".'
 
     problem = re.sub(r"`(\w+)`", _type_name, problem)
+    if name == "memory":
+        return f"{problem}. {MEMORY_FIX}"
+    if name == "extends":
+        return f'{problem}. Name one program of this file, as in extends = "web".'
+    if name == "singleton":
+        return f"{problem}. Write true or false, without quotes."
     if name in KEY_GRANTS:
         return f'{problem}. Write a list of prefixes, such as {name} = ["shop/"].'
     if name in DURATIONS:
@@ -127,6 +134,13 @@ def _fix_for_unknown_key(
         return " Move it above the first table."
     if unknown == "depends_on":
         return " Name services in upstreams or calls, and jobs in after."
+    if unknown == "mem_limit":
+        return ' Write memory = "500M" beside the command.'
+    if section == "services" and unknown == "singleton":
+        return (
+            " Only a worker or a job with a schedule can be a singleton. To run a service once, "
+            "name one machine in machines."
+        )
 
     if section in WORKER_AND_JOB_TABLES and unknown == "run":
         return f" Move its keys to [{key_text(table_key)}]."

@@ -262,6 +262,14 @@ class _ProgramTable(_Table, frozen=True, kw_only=True):
             "but $PORT and other variables are replaced."
         ),
     ]
+    extends: Annotated[
+        str | UnsetType,
+        _about(
+            "The program in this file whose env, upstreams, calls, keys, keys_read and directory "
+            "this one also gets. Its own entries win, lists are joined, and upstreams with a "
+            "fixed port are not inherited."
+        ),
+    ] = UNSET
     directory: Annotated[str, _about("The program's working directory, relative to the file.")] = (
         "."
     )
