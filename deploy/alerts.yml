@@ -197,6 +197,11 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "The scheduled backup on {{ $labels.instance }} is failing or overdue.", runbook: "docs/reference/runbook.md#waypostbackupoverdue"}
+      - alert: WaypostNotificationsFailing
+        expr: waypost_problems{kind="NotificationsFailing"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} cannot send notifications.", runbook: "docs/reference/runbook.md#waypostnotificationsfailing"}
       - alert: WaypostCredentialEnding
         expr: max by (job) (waypost_problems{kind="CredentialEnding"}) > 0
         labels: {severity: warning}

@@ -66,7 +66,7 @@ class Stage(NamedTuple):
 STAGES = (
     Stage(
         extras=(
-            *("proxy", "server", "consul", "etcd", "xds", "zookeeper"),
+            *("proxy", "server", "consul", "etcd", "notify", "xds", "zookeeper"),
             *("aiohttp", "grpc", "httpx", "otel", "requests", "urllib3"),
         ),
         tests=(

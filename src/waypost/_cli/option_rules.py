@@ -76,6 +76,7 @@ RULES: Final[dict[str, tuple[Rule, ...]]] = {
         Needs("--to", "--rollback"),
     ),
     "deregister": (Excludes("--machine", "NAME --namespace"),),
+    "doctor": (Excludes("--notify", "--bundle"),),
     "drain": (Excludes("--host", "NAME"), Excludes("--undo", "--reason --deadline")),
     "logs": (Excludes("--follow", "--until"),),
     "mtls": (Excludes("--back", "--enforce"), Needs("--anyway", "--enforce")),

@@ -56,6 +56,7 @@ from waypost._server.wiring import build_features
 from waypost.errors import Invalid
 lazy from waypost._server.cluster.scheduled_backups import ScheduledBackups
 lazy from waypost._server.cluster.site_links import SiteLinks
+lazy from waypost._server.features.notifier.rounds import Notifier
 
 log = logging.getLogger("waypost.server")
 
@@ -261,6 +262,11 @@ class Server:
         await self._start_listeners([native])
         self._check_runner = self.features.check_runner
         self._check_runner.start()
+
+        if self.config.notify_url_file is not None:
+            notifier = Notifier(self.node, self.features.reports, self.config.notify_url_file)
+            notifier.attach()
+            self._start_task(notifier.run(), "notifier")
 
         await wait_for_peers(self.node, self._clock)
         if self.config.node.is_default_dir and len(self.node.engine.status.members) == 1:

@@ -63,6 +63,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     shut_out: tuple[str, ...] = ()
     backup_dir: Path | None = None  # The directory for scheduled backups, or None to save none.
     backup_every_s: float = 3600.0
+    notify_url_file: Path | None = None  # The file with the URL that receives the problems.
 
     @property
     def effective_https_port(self) -> int | None:

@@ -176,6 +176,7 @@ def build_features(
         attempts=AttemptReports(traffic, addresses),
         load_rounds=load_rounds,
         diagnostics=diagnostics,
+        reports=reports,
         applications=applications,
         keys=keys,
         lock_sessions=LockSessionOperations(registry),

@@ -614,6 +614,14 @@ def replace_backup_directory(lab: Lab) -> Iterator[NodeProcess]:
     (lab.folder / "backups").unlink()
 
 
+@causes("NotificationsFailing", "error")
+def omit_the_file_of_notifications(lab: Lab) -> Iterator[NodeProcess]:
+    node = lab.single("--notify-url-file", str(lab.folder / "url"))
+    yield node
+    (lab.folder / "url").write_text(f"http://{node.http}/unused")
+    lab.run(node, "doctor", "--notify")  # The node reads the file now, and not in its next round.
+
+
 @causes("CredentialEnding", "warning")
 def issue_short_lived_token(lab: Lab) -> Iterator[NodeProcess]:
     node = lab.single()

@@ -16,6 +16,7 @@ from waypost._apps.deploy import systemd_host as host
 from waypost._apps.file.toml_parser import parse_toml
 from waypost._base.net.operator_socket import USUAL_DATA_DIR
 from waypost._base.os.files import create_directory
+from waypost._base.os.terminal import warn
 from waypost._base.user_files import read_user_file
 from waypost.errors import Rejected
 
@@ -23,6 +24,7 @@ UNIT: Final = "waypost.service"
 UNIT_FILE: Final = Path("/etc/systemd/system") / UNIT
 CONFIG_FILE: Final = Path("/etc/waypost/waypost.toml")
 SECRET_FILE: Final = CONFIG_FILE.with_name("cluster-secret")
+NOTIFY_FILE: Final = CONFIG_FILE.with_name("notify-url")
 JOIN_FILE: Final = Path("/run/waypost-join")
 
 _UNIT_TEXT: Final = """\
@@ -71,8 +73,9 @@ def require_usable_python() -> None:
 
 
 def read_files() -> dict[Path, str]:
-    """Return the configuration file and the secret, if they exist, for ``restore_files``."""
-    return {file: read_user_file(file) for file in (CONFIG_FILE, SECRET_FILE) if file.exists()}
+    """Return the configuration file and the secrets, if they exist, for ``restore_files``."""
+    files = CONFIG_FILE, SECRET_FILE, NOTIFY_FILE
+    return {file: read_user_file(file) for file in files if file.exists()}
 
 
 def parse_config(text: str) -> dict[str, Any]:
@@ -116,10 +119,28 @@ def write_config_and_secret(
         host.write_file(SECRET_FILE, f"{secret}\n", 0o640, host.NODE_USER)
         settings = settings | {"secret-file": str(SECRET_FILE)}
 
+    if "notify-url-file" in settings:
+        _copy_notify_url(settings["notify-url-file"])
+        settings = settings | {"notify-url-file": str(NOTIFY_FILE)}
+
     # If no setting has changed, keep the file's text with the user's comments.
     text = old_config_text if settings == parse_config(old_config_text) else config_text(settings)
     host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
     return settings
+
+
+def _copy_notify_url(source: str) -> None:
+    """Copy the URL to where only root and the node can read it. The node needs no restart."""
+    try:
+        text = read_user_file(source)
+    except OSError as error:
+        # The name is left out, because it may be the URL itself.
+        warn(
+            f"The file of --notify-url-file cannot be read ({error.strerror}), so {NOTIFY_FILE} "
+            "is unchanged. Save the URL in a file, and pass that file."
+        )
+    else:
+        host.write_file(NOTIFY_FILE, text, 0o640, host.NODE_USER)
 
 
 def installation_digest(settings: dict[str, Any]) -> str:
@@ -134,8 +155,8 @@ def installation_digest(settings: dict[str, Any]) -> str:
 
 
 def restore_files(old_files: dict[Path, str]) -> None:
-    """Restore the configuration file and the secret, and write the unit that matches them."""
-    for file in CONFIG_FILE, SECRET_FILE:
+    """Restore the configuration file and the secrets, and write the unit that matches them."""
+    for file in CONFIG_FILE, SECRET_FILE, NOTIFY_FILE:
         if file in old_files:
             host.write_file(file, old_files[file], 0o640, host.NODE_USER)
         else:

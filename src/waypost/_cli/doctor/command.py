@@ -30,17 +30,19 @@ from waypost._base.protocol.access.connection_string import (
 )
 from waypost._base.protocol.exact_version import exact_version
 from waypost._base.protocol.native import wire
+from waypost._base.protocol.native.diagnostics import NotifyTest
 from waypost._cli import exits, output
 from waypost._cli.doctor.findings import Finding
 from waypost._cli.doctor.machine import check_clock, check_data, check_disk, check_files
 from waypost._cli.doctor.members import check_members, parse_members
+from waypost._cli.doctor.notifications import rate_tests
 from waypost._cli.options import SERVER_DEFAULT, json_option, secret_file_option, with_secret
 from waypost._cli.secret_output import require_writable
-from waypost._client.admin import CONNECT_S
-from waypost._client.link.connection import ClientOrigin, open_connection
+from waypost._client.admin import CHANGE_S, CONNECT_S
+from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.settings.extras import require_server
 from waypost._server.pki.private_files import replace_private
-from waypost.errors import Denied, TimedOut, Unauthenticated, WaypostError
+from waypost.errors import Denied, TimedOut, Unauthenticated, Unavailable, WaypostError
 
 # The timeout for fetching a node's part. It is long, because an overloaded node is of most
 # interest.
@@ -74,12 +76,19 @@ _STYLES: Final = {"good": "green", "note": "cyan", "poor": "yellow", "bad": "red
     help="Instead of checking, write the state of all nodes to FILE (waypost-bundle.json) for a "
     "bug report. The file contains no secrets. Requires an admin.",
 )
+@click.option(
+    "--notify",
+    is_flag=True,
+    help="Instead of checking, make each node that has --notify-url-file send a test message. "
+    "Requires an admin.",
+)
 @json_option
 def doctor(
     data_dir: Path | None,
     members: str | None,
     secret_file: str | None,
     bundle: Path | None,
+    notify: bool,
 ) -> int:
     """Check this machine, a data directory and a cluster, and suggest fixes for any problems.
 
@@ -94,6 +103,10 @@ def doctor(
     if bundle is not None:
         _write_bundle(bundle, parse_members(members or SERVER_DEFAULT).values(), registry)
         return exits.OK
+
+    if notify:
+        addresses = parse_members(members or SERVER_DEFAULT).values()
+        return _report(rate_tests(asyncio.run(_test_notifications(addresses, registry))))
 
     findings = [*check_clock(), check_files()]
     if data_dir is not None:
@@ -172,6 +185,33 @@ def _default_registry(data_dir: Path | None) -> ConnectionString | None:
     return None
 
 
+async def _test_notifications(
+    addresses: Iterable[Address], registry: ConnectionString | None
+) -> list[NotifyTest]:
+    """Ask the first reachable node, which asks all the others."""
+    whys = list[str]()
+    for address in addresses:
+        try:
+            connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
+        except Unavailable as error:
+            whys.append(sentence(error.message))
+        else:
+            body = await _inspect(connection, wire.Inspect("notify_test"), CHANGE_S)
+            return msgspec.json.decode(body, type=list[NotifyTest])
+    raise Unavailable(" ".join(whys))
+
+
+async def _inspect(connection: NodeConnection, request: wire.Inspect, timeout_s: float) -> bytes:
+    """Return the JSON of a node's response, and close the connection."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            return wire.decode_bytes(await connection.request(wire.INSPECT, wire.encode(request)))
+    except TimeoutError:
+        raise TimedOut(f"The node did not respond within {timeout_s:g} s. Check its log.") from None
+    finally:
+        connection.abort("request completed")
+
+
 # The bundle
 
 
@@ -230,12 +270,4 @@ async def _collect_parts(
 
 async def _fetch_part(address: Address, registry: ConnectionString | None) -> Any:
     connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
-    try:
-        async with asyncio.timeout(_PART_S):
-            body = await connection.request(wire.INSPECT, wire.encode(wire.Inspect("bundle")))
-    except TimeoutError:
-        raise TimedOut(f"It did not respond within {_PART_S:g} s. Check its log.") from None
-    finally:
-        connection.abort("request completed")
-
-    return msgspec.json.decode(wire.decode_bytes(body))
+    return msgspec.json.decode(await _inspect(connection, wire.Inspect("bundle"), _PART_S))

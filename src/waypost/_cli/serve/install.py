@@ -26,11 +26,12 @@ from waypost._base.protocol.access.connection_string import connection_text
 from waypost._base.protocol.access.identities import sha256_of
 from waypost._base.protocol.member_names import is_member_name, validate_member_name
 from waypost._base.protocol.native.admin_wire import AccessRequest, ClusterState
+from waypost._base.protocol.versions import V4
 from waypost._cli import exits
 from waypost._cli.output import echo
 from waypost._cli.secret_output import make_private
 from waypost._cli.serve.access import must_be_secured, read_join
-from waypost._client.admin import request_access
+from waypost._client.admin import read_status, request_access
 from waypost._server.cluster.data_directory import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
 from waypost.errors import Rejected, WaypostError
@@ -44,6 +45,12 @@ _REFUSED: Final = {
     "accept-data-loss": "must not discard data at every start. Stop it, and run 'sudo -u waypost "
     "waypost serve --config /etc/waypost/waypost.toml --accept-data-loss' once.",
 }
+
+_NOTIFY: Final = "notify-url-file"
+_NOTIFY_TOO_EARLY: Final = (
+    f"--{_NOTIFY} needs cluster version {V4}, because Waypost 1.2.0 would not start with it after "
+    "a rollback. Upgrade all nodes, run 'waypost cluster upgrade', and then add the option."
+)
 
 
 def install(command: click.Command, arguments: dict[str, Any]) -> int:
@@ -63,12 +70,31 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
     # The secret is read only once, because its file may be a pipe.
     secret = read_cluster_secret(options["secret_file"]).text if options["secret_file"] else ""
 
+    if _NOTIFY in settings and _may_roll_back():
+        raise Rejected(_NOTIFY_TOO_EARLY)
+
     installer = NodeInstaller(
         _member_id, is_learner=options["learner"], has_initial_members=bool(options["members"])
     )
     result = installer.install(old_files, settings, secret, _normalized_join(join))
+
+    # A node that was stopped, or has just joined, reveals its cluster's version only now.
+    if _NOTIFY in settings and result.state is not None and _may_roll_back():
+        del settings[_NOTIFY]
+        installer.install(node_unit.read_files(), settings, secret, join="")
+        raise Rejected(f"{_NOTIFY_TOO_EARLY} The node now runs without that option.")
+
     _report(options["name"], result.state, is_started=result.is_started)
     return exits.OK
+
+
+def _may_roll_back() -> bool:
+    """Return True if a node runs here, and its cluster may still return to Waypost 1.2.0."""
+    with contextlib.suppress(OSError, WaypostError):
+        status, _ = asyncio.run(read_status(operator_connection_string(USUAL_DATA_DIR)))
+        is_formed = status.revision > 0  # A new cluster gets its version with its first write.
+        return is_formed and status.cluster_version < V4
+    return False
 
 
 def _member_id() -> int | None:
@@ -99,6 +125,9 @@ def merged_settings(old_config_text: str, arguments: dict[str, Any]) -> dict[str
             f"An installed node stores its data in {USUAL_DATA_DIR}. Remove --data-dir. To use "
             f"another disk, mount it at {USUAL_DATA_DIR.parent}."
         )
+
+    if not settings.get(_NOTIFY):  # An empty value removes the option.
+        settings.pop(_NOTIFY, None)
 
     if "name" not in settings:
         identity = member_identity(str(USUAL_DATA_DIR))

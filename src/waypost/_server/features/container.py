@@ -12,6 +12,7 @@ from waypost._server.features.apply.operations import ApplyOperations
 from waypost._server.features.checks.operations import CheckOperations
 from waypost._server.features.checks.reachability import Reachability
 from waypost._server.features.checks.runner import CheckRunner
+from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.diagnostics.operations import Diagnostics
 from waypost._server.features.keys.lock_sessions import LockSessionOperations
 from waypost._server.features.keys.locks import LockOperations
@@ -53,6 +54,7 @@ class Features(msgspec.Struct, frozen=True, kw_only=True):
     load_rounds: LoadRounds
 
     diagnostics: Diagnostics
+    reports: NodeReports
     applications: ApplicationOperations
     keys: KeyOperations
     lock_sessions: LockSessionOperations

@@ -18,7 +18,7 @@ import logging
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -51,6 +51,9 @@ STARTING_NS: Final = 3_000_000_000
 # The maximum number of names in a message, which keeps the message on a few lines.
 NAMES_MAX: Final = 5
 
+# The most problems of one kind that `itemized` names. Its cost grows with the square of the number.
+ITEMIZED_MAX: Final = 200
+
 # The number of logged events that are retained. It covers several outages in little memory.
 RECENT_MAX: Final = 200
 
@@ -59,6 +62,7 @@ CRASH_LOG_EVERY_S: Final = 60.0
 
 _ORDER: Final = {"critical": 0, "error": 1, "warning": 2}
 _SELF_CHECK: Final = "self-check"
+_LIST_SERVICES: Final = "waypost list services --namespace /"
 # The subject of these kinds is a cause, which can change while the problem lasts.
 _WITH_CAUSE: Final = (
     "ServiceDown",
@@ -114,13 +118,13 @@ class _Key(NamedTuple):
     service: str
 
 
-class _Trouble(NamedTuple):
+class Trouble(NamedTuple):
     """Identifies a problem across checks, even if its cause changes."""
 
     kind: str
     affected: str
 
-    def is_among(self, troubles: Iterable[_Trouble]) -> bool:
+    def is_among(self, troubles: Iterable[Trouble]) -> bool:
         """Return True if the problem may go on as one of these. A summary has no name."""
         kinds = (self.kind, *_SUCCESSORS.get(self.kind, ()))
         return any(
@@ -163,8 +167,8 @@ class Problems:
         self._seen: set[_Key] = set()  # The problems that the previous check found.
         self._logged: set[_Key] = set()  # The current problems whose messages have been logged.
         # The problems whose beginning has been logged, but not yet their end.
-        self._open: dict[_Trouble, NodeProblem] = {}
-        self._gone: set[_Trouble] = set()  # The open problems that the previous check did not find.
+        self._open: dict[Trouble, NodeProblem] = {}
+        self._gone: set[Trouble] = set()  # The open problems that the previous check did not find.
         self._recent: deque[_LoggedEvent] = deque(maxlen=RECENT_MAX)
 
     def add(self, finder: Finder, *, is_private: bool = False) -> None:
@@ -244,6 +248,31 @@ class Problems:
             problems = cause.merged_into(problems)
         return by_severity(problems)
 
+    def itemized(self) -> Generator[None, None, list[NodeProblem]]:
+        """Return the current problems, with a problem for each name instead of a summary.
+
+        The function yields between its steps, for ``in_slices``.
+        """
+        problems = self.current()
+        for kind in sorted({summary.kind for summary in summaries_in(problems)}):
+            page = [problem for problem in problems if problem.kind == kind]
+            problems = [problem for problem in problems if problem.kind != kind]
+
+            # Hide the names that have their problems, so that the finder names the next few.
+            named = set[str]()
+            while (summaries := summaries_in(page)) and len(named) < ITEMIZED_MAX:
+                singles = [problem for problem in page if problem not in summaries]
+                names = set(map(affected_by, singles)) - named
+                if not names:  # The finder does not filter by these names.
+                    break
+                problems += singles
+                named |= names
+                yield
+                others = self.current(shows=lambda name, named=named: name not in named)
+                page = [problem for problem in others if problem.kind == kind]
+            problems += page
+        return by_severity(problems)
+
     def of_service(self, name: str, shows_identity: Shows | None = None) -> list[NodeProblem]:
         """Return the current problems that name a service, the most severe first.
 
@@ -256,9 +285,13 @@ class Problems:
         finders = (partial(finder, is_this_service, shows_identity) for finder in self._filtered)
         return by_severity(_collect(finders))
 
+    def of_readiness(self) -> list[NodeProblem]:
+        """Return the problems of the readiness finders."""
+        return _collect(self._readiness)
+
     def critical(self) -> NodeProblem | None:
         """Return the first problem that makes the node unready, or None if the node is ready."""
-        problems = _collect(self._readiness)
+        problems = self.of_readiness()
         return next((problem for problem in problems if problem.severity == "critical"), None)
 
     def recent(self, now_ns: int) -> list[ProblemEvent]:
@@ -284,7 +317,7 @@ class Problems:
         for key, problem in current.items():
             if key in self._seen and key not in self._logged:
                 self._logged.add(key)
-                self._open[_trouble_of(problem)] = problem
+                self._open[trouble_of(problem)] = problem
                 self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=False))
                 step = f" Run: {problem.command}" if problem.command else ""
                 log.warning("%s: %s%s", problem.kind, problem.message, step)
@@ -293,7 +326,7 @@ class Problems:
         self._seen = set(current)
 
         # A problem has ended once both this check and the previous one have found no sign of it.
-        gone = self._without_sign(current.values())
+        gone = self.gone(self._open, current.values())
         for trouble in sorted(gone & self._gone):
             problem = self._open.pop(trouble)
             self._recent.append(_LoggedEvent(now_ns, problem, is_resolved=True))
@@ -303,24 +336,26 @@ class Problems:
         if self._gone or self._seen != self._logged:
             self._log_at_ns = now_ns + LOG_EVERY_NS // 2
 
-    def _without_sign(self, current: Iterable[NodeProblem]) -> set[_Trouble]:
-        """Return the open problems that do not go on, with any cause or under another kind."""
-        found = set(map(_trouble_of, current))
-        gone = {trouble for trouble in self._open if not trouble.is_among(found)}
-        if not gone or _Trouble("ComponentDown", _SELF_CHECK) in found:
+    def gone(
+        self, earlier: Mapping[Trouble, NodeProblem], current: Iterable[NodeProblem]
+    ) -> set[Trouble]:
+        """Return the earlier problems that do not go on, with any cause or under another kind."""
+        found = set(map(trouble_of, current))
+        gone = {trouble for trouble in earlier if not trouble.is_among(found)}
+        if not gone or Trouble("ComponentDown", _SELF_CHECK) in found:
             return set()
 
-        if _Trouble("NoQuorum", "") in found:  # The node does not know how the clients are doing.
-            return {trouble for trouble in gone if self._open[trouble].scope == "registry"}
+        if Trouble("NoQuorum", "") in found:  # The node does not know how the clients are doing.
+            return {trouble for trouble in gone if earlier[trouble].scope == "registry"}
         if self.common_cause() is not None:  # The problem of a silent machine covers its replicas.
             gone = {trouble for trouble in gone if trouble.kind != "ReplicaMissing"}
 
         return {trouble for trouble in gone if not self._is_hidden(trouble)}
 
-    def _is_hidden(self, trouble: _Trouble) -> bool:
+    def _is_hidden(self, trouble: Trouble) -> bool:
         """Return True if a service's problem goes on inside a summary or a common cause."""
         problems = self.of_service(trouble.affected) if trouble.affected else []
-        return trouble.is_among(map(_trouble_of, problems))
+        return trouble.is_among(map(trouble_of, problems))
 
 
 def affected_by(problem: NodeProblem) -> str:
@@ -332,8 +367,24 @@ def affected_by(problem: NodeProblem) -> str:
     return problem.subject
 
 
-def _trouble_of(problem: NodeProblem) -> _Trouble:
-    return _Trouble(problem.kind, affected_by(problem))
+def trouble_of(problem: NodeProblem) -> Trouble:
+    return Trouble(problem.kind, affected_by(problem))
+
+
+def summaries_in(problems: Sequence[NodeProblem]) -> list[NodeProblem]:
+    """Return the problems that stand for the services or programs beyond the first few."""
+    named = {problem.kind for problem in problems if affected_by(problem)}
+    return [
+        problem
+        for problem in problems
+        if problem.scope == "clients" and problem.kind in named and not _is_named(problem)
+    ]
+
+
+def _is_named(problem: NodeProblem) -> bool:
+    """Return True unless a problem lacks a name, or has only a cause in its place."""
+    lists_services = problem.command == _LIST_SERVICES
+    return bool(affected_by(problem)) and not lists_services
 
 
 def by_severity(problems: Iterable[NodeProblem]) -> list[NodeProblem]:
@@ -385,8 +436,7 @@ def per_service(
     if others:
         first_sentence, _, _ = message.partition(".")
         text = first_sentence.format(listed(others)) + "."
-        command = "waypost list services --namespace /"
-        yield NodeProblem(kind, severity, text, subject, command=command, scope="clients")
+        yield NodeProblem(kind, severity, text, subject, command=_LIST_SERVICES, scope="clients")
 
 
 def _is_from_an_outage(error: Exception) -> bool:

@@ -74,8 +74,11 @@ class Webhooks:
 
     async def post(self, url: str, origin: str, body: bytes) -> str:
         """Send one request. Return "" for a 2xx response, or else a sentence about the failure."""
-        result = await self._probes.probe(_request(url, origin, body.decode()))
-        return "" if result.status == "passing" else _describe(result)
+        return describe_failure(await post_json(self._probes, url, origin, body))
+
+
+async def post_json(probes: Probes, url: str, origin: str, body: bytes) -> ProbeResult:
+    return await probes.probe(_request(url, origin, body.decode()))
 
 
 def _request(url: str, origin: str, body: str) -> Check:
@@ -92,7 +95,10 @@ def _request(url: str, origin: str, body: str) -> Check:
     )
 
 
-def _describe(result: ProbeResult) -> str:
+def describe_failure(result: ProbeResult) -> str:
+    """Return "" for a 2xx response, or else a sentence about the failure."""
+    if result.status == "passing":
+        return ""
     if 300 <= result.http_status < 400:
         return f"The webhook responded with {result.http_status}, but redirects are not followed."
     if result.http_status:

@@ -468,6 +468,15 @@ class Overview(msgspec.Struct, frozen=True):
     """The routes that fail most now, among the namespace's services that the client may operate."""
 
 
+class NotifyTest(msgspec.Struct, frozen=True):
+    """The result of one node's test notification."""
+
+    node: str
+    result: Literal["delivered", "failed", "off", "unknown"]
+    """``off`` without ``--notify-url-file``, or ``unknown`` if the node could not be asked."""
+    why: str = ""
+
+
 class BackupSchedule(msgspec.Struct, frozen=True):
     """The state of a node's scheduled backups."""
 

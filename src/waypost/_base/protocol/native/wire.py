@@ -425,6 +425,7 @@ class Inspect(msgspec.Struct, frozen=True, array_like=True, gc=False):
         "programs",
         "applications",
         "search",
+        "notify_test",
     ]
     service: ServiceName = ""
     id: InstanceId = ""

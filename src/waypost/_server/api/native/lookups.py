@@ -15,7 +15,7 @@ from waypost._server.features.diagnostics.bundle import node_bundle
 from waypost._server.features.diagnostics.search import search
 from waypost._server.features.keys.listing import list_keys
 from waypost._server.features.rollouts.readiness import readiness_of
-from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.principals import PRINCIPAL, require_request
 from waypost._server.registry.auth.token_expiry import left_ms
 from waypost._server.registry.node import Node
 from waypost._server.registry.views.interface import ReadView
@@ -139,6 +139,9 @@ async def _document_of(request: wire.Inspect, features: Features, reads: ReadVie
             return _whoami(features.registry.node)
         case "bundle":
             return await node_bundle(features.registry, features.config)
+        case "notify_test":
+            require_request(wire.BACKUP, "send a test notification")  # Only admins may.
+            return await features.reports.test_notifications()
         case "programs":
             return await features.applications.programs(request.service)
         case "applications":

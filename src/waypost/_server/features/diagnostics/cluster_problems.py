@@ -22,7 +22,7 @@ from waypost._server.runtime.problems import affected_by, by_severity, listed
 # The subject of these kinds begins with an application's name, or is "machine NAME".
 _OF_APPLICATIONS: Final = ("ReplicaMissing", "ReplicaUnrecorded", "ProgramStopped", "MountLost")
 # These kinds are about the node that reports them, and every reader may see them.
-_OF_NODE: Final = (
+OF_NODE: Final = (
     "SlowDisk",
     "DiskLow",
     "DiskFull",
@@ -33,6 +33,7 @@ _OF_NODE: Final = (
     "ChecksBehind",
     "ComponentDown",
     "BackupOverdue",
+    "NotificationsFailing",
 )
 # These kinds name the clients of the node that reports them.
 _OF_OWN_CLIENTS: Final = ("CredentialEnding", "InsecureAccess", "DnsRefused", "LoginFailing")
@@ -82,7 +83,7 @@ def merged(own: str, by_node: dict[str, list[NodeProblem]]) -> list[NodeProblem]
         failing = [node for node, found in group.items() if found[0].is_failure]
         speaker = failing[0] if failing else next(iter(group))
         for problem in group[speaker]:
-            is_of_several = len(nodes) > 1 and problem.kind in _OF_NODE + _OF_OWN_CLIENTS
+            is_of_several = len(nodes) > 1 and problem.kind in OF_NODE + _OF_OWN_CLIENTS
             is_named = is_of_several or own not in nodes
             message = f"On {listed(nodes)}: {problem.message}" if is_named else problem.message
             problems.append(replace(problem, message=message, nodes=nodes))
@@ -102,7 +103,7 @@ def with_silent(problems: list[NodeProblem], silent: Iterable[str]) -> list[Node
 
 def _distinction(problem: NodeProblem) -> str:
     """Return a text that is equal for two reports of one kind if they are the same problem."""
-    if problem.kind in _OF_NODE + _OF_OWN_CLIENTS:
+    if problem.kind in OF_NODE + _OF_OWN_CLIENTS:
         return problem.message
     if problem.kind == "ClockSkew":  # The node with the wrong clock blames all others.
         return ""

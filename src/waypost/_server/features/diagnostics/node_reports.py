@@ -4,14 +4,14 @@ Collecting reports does not require a leader, so it also works during an outage.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from time import monotonic
 from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from waypost._base.protocol.native.diagnostics import BackupSchedule, MemberHealth
+from waypost._base.protocol.native.diagnostics import BackupSchedule, MemberHealth, NotifyTest
 from waypost._base.protocol.problems import NodeProblem
 from waypost._client.balance._averages import median
 from waypost._server.features.diagnostics.cluster_problems import Reader, merged, with_silent
@@ -28,6 +28,7 @@ REPORT: Final = "node report"  # The peer call that returns a `NodeReport`.
 WAIT_S: Final = 0.3
 
 _PROBLEMS_WAIT_S: Final = 0.6  # A late report is a warning, so a busy peer gets more time.
+_TEST_WAIT_S: Final = 45.0  # It exceeds the timeout of a notification.
 Topic = Literal["state", "details", "consensus", "dependencies", "calls"]
 
 # The maximum age of the disk syncs that are rated. It matches the window of the `SlowDisk` problem.
@@ -86,9 +87,38 @@ class NodeReports:
         self._disk = disk
         self._backup_schedule = backup_schedule
         self._channel: Channel
+        self._test_channel: Channel
+
+        # Sends a test notification, and returns "" or its failure. None without a URL file.
+        self.send_test: Callable[[], Awaitable[str]] | None = None
 
     def attach(self) -> None:
         self._channel = self._node.peers.channel(REPORT, self._respond)
+        self._test_channel = self._node.peers.channel("test notification", self._respond_to_test)
+
+    async def test_notifications(self) -> list[NotifyTest]:
+        """Make every node that has a URL send a test, because each may become the sender."""
+
+        async def test(name: str) -> NotifyTest:
+            if name == self._node.name:
+                return await self._own_test()
+            try:
+                body = await self._test_channel.call(name, b"", _TEST_WAIT_S)
+            except WaypostError as error:
+                return NotifyTest(name, "unknown", error.message)
+            return msgspec.msgpack.decode(body, type=NotifyTest)
+
+        names = [member.name for member in self._node.peers.members()] or [self._node.name]
+        return await asyncio.gather(*map(test, names))
+
+    async def _own_test(self) -> NotifyTest:
+        if self.send_test is None:
+            return NotifyTest(self._node.name, "off")
+        failure = await self.send_test()
+        return NotifyTest(self._node.name, "failed" if failure else "delivered", failure)
+
+    async def _respond_to_test(self, _: bytes) -> bytes:
+        return msgspec.msgpack.encode(await self._own_test())
 
     def _own(self, topic: Topic, subject: str) -> NodeReport:
         """Build this node's report.
