@@ -9,8 +9,11 @@ from waypost._client.settings.variables import ACCESS_LOG_VARIABLE
 lazy from waypost._client.calls import access_log
 
 
-def log_warnings(reworded: Callable[[str], str] = str) -> None:
-    """Send the client library's warnings to stderr, each as ``reworded`` returns it."""
+def log_warnings(reworded: Callable[[str], str] = str, *, has_lock: bool = False) -> None:
+    """Send the client library's warnings to stderr, each as ``reworded`` returns it.
+
+    With ``has_lock``, a full pipe does not block the client's thread, which renews that lock.
+    """
 
     def reword(record: logging.LogRecord) -> bool:
         if record.levelno >= logging.WARNING:
@@ -23,7 +26,7 @@ def log_warnings(reworded: Callable[[str], str] = str) -> None:
         access_log.read_variable()  # 'waypost up' imports the module before it forks a replica.
 
     # The access log can fill a pipe, which must not block the proxy's thread at its next warning.
-    handler = Unhindered() if has_access_log else logging.StreamHandler()
+    handler = Unhindered() if has_access_log or has_lock else logging.StreamHandler()
     handler.setFormatter(OneLine("waypost: %(message)s"))
     handler.addFilter(reword)
     logging.getLogger("waypost").addHandler(handler)

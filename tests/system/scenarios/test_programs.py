@@ -36,7 +36,7 @@ class Recorded(Program):
 
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
-        recorder = Recorder(*self._arguments, self._options, self.due_in_s)
+        recorder = Recorder(*self._arguments, self._options, lambda: self.due_in_s)
         loop = asyncio.get_running_loop()
         recorder.open()
         yield

@@ -144,33 +144,7 @@ class _SupervisedProgram:
                 os.write(self._writer.get_extra_info("socket").fileno(), bytes([number]))
 
     def pass_signals_on(self, but: Container[int]) -> None:
-        loop = asyncio.get_running_loop()
-        uncatchable = {signal.SIGKILL, signal.SIGSTOP}
-        only_for_wrapper = {signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU}
-        crashes_of_wrapper = {
-            signal.SIGABRT,
-            signal.SIGBUS,
-            signal.SIGFPE,
-            signal.SIGILL,
-            signal.SIGSEGV,
-            signal.SIGSYS,
-            signal.SIGTRAP,
-        }
-        own_signals = uncatchable | only_for_wrapper | crashes_of_wrapper
-
-        def hand_over(number: int, _frame: object) -> None:
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(self._pass_on, number)
-
-        # loop.add_signal_handler would list all signals anew for each one, which takes 15 ms.
-        # The handlers of the stop signals have already made every signal wake the loop.
-        for number in signal.valid_signals() - own_signals:
-            if number not in but:
-                signal.signal(number, hand_over)
-                signal.siginterrupt(number, False)
-
-        # ``fork_supervisor`` has blocked all signals until these handlers exist.
-        signal.pthread_sigmask(signal.SIG_SETMASK, ())
+        handle_other_signals(but, self._pass_on)
 
     def end(self, number: int) -> None:
         self._stop_signal = number
@@ -191,10 +165,7 @@ class _SupervisedProgram:
     def _pass_on(self, number: int) -> None:
         self._forwarded.add(number)
         self.send(number)
-
-        # Ctrl-Z must suspend the wrapper too, so that the shell can resume the job.
-        if number == signal.SIGTSTP:
-            os.kill(os.getpid(), signal.SIGSTOP)
+        suspend_at(number)
 
     async def _follow(self) -> int:
         """Return the program's status, after waiting for any descendants that take its place."""
@@ -223,6 +194,43 @@ class _SupervisedProgram:
             # The program has become a daemon. The supervisor closes the socket when that has ended.
             await self._reader.read()
         return status
+
+
+def handle_other_signals(but: Container[int], handle: Callable[[int], None]) -> None:
+    """Handle all signals that may be meant for a program, except for those in ``but``."""
+    loop = asyncio.get_running_loop()
+    uncatchable = {signal.SIGKILL, signal.SIGSTOP}
+    only_for_wrapper = {signal.SIGCHLD, signal.SIGPIPE, signal.SIGTTIN, signal.SIGTTOU}
+    crashes_of_wrapper = {
+        signal.SIGABRT,
+        signal.SIGBUS,
+        signal.SIGFPE,
+        signal.SIGILL,
+        signal.SIGSEGV,
+        signal.SIGSYS,
+        signal.SIGTRAP,
+    }
+    own_signals = uncatchable | only_for_wrapper | crashes_of_wrapper
+
+    def hand_over(number: int, _frame: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(handle, number)
+
+    # loop.add_signal_handler would list all signals anew for each one, which takes 15 ms.
+    # The handlers of the stop signals have already made every signal wake the loop.
+    for number in signal.valid_signals() - own_signals:
+        if number not in but:
+            signal.signal(number, hand_over)
+            signal.siginterrupt(number, False)
+
+    # ``fork_supervisor`` has blocked all signals until these handlers exist.
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+
+
+def suspend_at(number: int) -> None:
+    """Suspend the wrapper if a signal is that of Ctrl-Z, so that the shell can resume the job."""
+    if number == signal.SIGTSTP:
+        os.kill(os.getpid(), signal.SIGSTOP)
 
 
 async def follow_program(

@@ -61,8 +61,9 @@ class DeadlineSender:
 class Deadlines:
     """The supervisor's end of the socket, with the latest message."""
 
-    def __init__(self, sock: socket.socket) -> None:
+    def __init__(self, sock: socket.socket, stop_signal: int = 0) -> None:
         self._socket = sock
+        self.stop_signal = stop_signal or signal.SIGTERM  # The program gets it in place of SIGTERM.
         self.token = 0
         self._stop_at = self._kill_at = 0.0
         self._has_expired = False
@@ -106,6 +107,7 @@ class TimedSupervision(Supervision):
         """Prepare to follow a program. The ``arguments`` are those of ``Supervision``."""
         super().__init__(*arguments)
         self._deadlines = deadlines
+        self._stop_signal = deadlines.stop_signal
         self._wrapper_group = wrapper_group
 
     @override

@@ -18,7 +18,7 @@ from waypost._apps.run.process import run_program
 from waypost._apps.run.supervisor import check_in_child
 from waypost.errors import Invalid
 lazy from waypost._apps.file.program_checks import value_as_code
-lazy from waypost._apps.run.runs import Recorder
+lazy from waypost._apps.run.runs import recorder_for
 lazy from waypost._apps.run.standing import may_start
 lazy from waypost._base.net.free_ports import free_ports
 lazy from waypost._client.lifecycle.server import Events
@@ -106,8 +106,5 @@ def _recording_errors(program: FileProgram, invocation: Invocation) -> Generator
         yield
     except Exception:
         if program.kind != "service":
-            recorder = Recorder(
-                program.name, program.kind, invocation.options, confirmation=invocation.confirmation
-            )
-            recorder.record_error()
+            recorder_for(program, invocation).record_error()
         raise

@@ -4,6 +4,7 @@ The program waits for the import of this module, so it must not import the clien
 """
 
 import signal
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -57,6 +58,12 @@ class Invocation(NamedTuple):
     @property
     def is_deployed(self) -> bool:
         return self.confirmation is not None
+
+    @property
+    def needs_lock(self) -> bool:
+        """Whether the program is a singleton. Windows has no supervisor to enforce a lock."""
+        is_singleton = self.file_entry is not None and self.file_entry.is_singleton
+        return is_singleton and sys.platform != "win32"
 
 
 class AlreadyPrinted(Exception):

@@ -43,7 +43,8 @@ lazy from waypost._client.keys.lock_attempt import LockAttempt
 class LockedProgram:
     """A program whose supervisor waits for a lock.
 
-    Call ``start``, follow the program through ``supervisor``, and call ``finish`` in any case.
+    Call ``begin`` once the lock is held, follow the program through ``supervisor``, and call
+    ``finish`` in any case.
     """
 
     def __init__(
@@ -52,33 +53,26 @@ class LockedProgram:
         env: Mapping[str, str],
         directory: Path | None = None,
         unused: Iterable[socket.socket] = (),
+        stop_signal: int = 0,
     ) -> None:
         """Fork the supervisor. The arguments and the rules are those of ``fork_supervisor``."""
         ours, theirs = socket.socketpair()
         with theirs:
-            deadlines = Deadlines(theirs)
+            deadlines = Deadlines(theirs, stop_signal)
             self.supervisor = fork_supervisor(command, env, directory, (ours, *unused), deadlines)
         self._deadlines = DeadlineSender(ours)
 
-    def start(self, attempt: LockAttempt) -> int:
-        """Block until the lock is held, and let the supervisor start the program.
-
-        Return 0, or the number of a signal that has ended the wait. A later signal stays pending
-        for the program. The errors are those of ``Registry.lock``.
-        """
+    def begin(self, attempt: LockAttempt) -> None:
+        """Let the supervisor start the program, and keep telling it the deadlines of the lock."""
 
         def send_deadlines() -> None:
             self._deadlines.send(attempt.token, attempt.lost_at, attempt.lost_at + attempt.stop_s)
-
-        if number := _acquire_unless_stopped(attempt):
-            return number
 
         def begin() -> None:  # On the client's thread, so that the deadlines stay in order.
             attempt.on_change = send_deadlines
             send_deadlines()
 
-        client_loop_of(attempt).call(begin)
-        return 0
+        client_loop_of(attempt).soon(begin)
 
     def finish(self, attempt: LockAttempt) -> LockLost | None:
         """Block until no process is left, and release the lock. Return its loss, if it was lost."""
@@ -97,7 +91,10 @@ class LockedProgram:
 
 
 def _acquire_unless_stopped(attempt: LockAttempt) -> int:
-    """Wait for the lock, while all signals are blocked. Return 0, or the signal to stop."""
+    """Wait for the lock, while all signals are blocked. Return 0, or the signal to stop.
+
+    A later signal stays pending for the program.
+    """
     stop_signals = *signals.STOP, signal.SIGHUP, signal.SIGQUIT
     # A signal may be ignored on purpose, as under nohup.
     awaited = {each for each in stop_signals if signal.getsignal(each) != signal.SIG_IGN}
@@ -150,7 +147,9 @@ def run_locked(
         attempt.on_wait = lambda why: _say(f"Waiting for the lock {name!r}. {why}")
         attach = partial(follow_program, program.supervisor, DESCENDANTS_S)
         try:
-            number = program.start(attempt)
+            number = _acquire_unless_stopped(attempt)
+            if not number:
+                program.begin(attempt)
             outcome = number or asyncio.run(follow_unregistered(attach, 0, is_job=True))
         finally:
             loss = program.finish(attempt)

@@ -37,6 +37,7 @@ from waypost._apps.run.launch import (
     variables_from_file,
     variables_from_options,
 )
+from waypost._apps.run.memory_limit import MemoryLimit, own_cgroup
 from waypost._apps.run.supervisor import check_in_child, fork_supervisor
 from waypost._client.lifecycle import channel
 from waypost._client.lifecycle.settings import DRAIN_S, InstanceSettings, hook_key
@@ -59,11 +60,14 @@ lazy from waypost._apps.run.child import (
     unguarded,
 )
 lazy from waypost._apps.run.dependencies import wait_for_services
+lazy from waypost._apps.run.locked import LockedProgram
 lazy from waypost._apps.run.mtls import ProtectedServer
 lazy from waypost._apps.run.program_server import ProgramServer
 lazy from waypost._apps.run.provider import ProgramProvider
-lazy from waypost._apps.run.runs import Recorder, seconds_until_next_run
+lazy from waypost._apps.run.runs import hide_info_logs_of_this_thread, recorder_for
+lazy from waypost._apps.run.singleton import Singleton, require_registry
 lazy from waypost._apps.run.standing import StandingGuard, lost_paths, send_failed_start
+lazy from waypost._base.protocol.native.programs import is_memory_failure
 lazy from waypost._base.protocol.native.standing import FailedStart
 lazy from waypost._client.lifecycle.claim import Claim
 lazy from waypost._client.lifecycle.server import Events
@@ -89,7 +93,11 @@ def run_program(invocation: Invocation, make_printer: Callable[[], Events]) -> i
             "Windows has no such signals, so the program is stopped with Ctrl-Break. Remove "
             "--stop-signal."
         )
-    if invocation.is_deployed and not _await_dependencies(invocation.server):
+
+    awaited = _take_dependencies() if invocation.is_deployed else []
+    if invocation.needs_lock:
+        require_registry(invocation)
+    elif awaited and not _await_dependencies(awaited, invocation.server):
         return 0
 
     # The access log covers the proxy and the program.
@@ -109,7 +117,9 @@ def run_program(invocation: Invocation, make_printer: Callable[[], Events]) -> i
         invocation.command, file_entry, variables, value_of(options, "upstream")
     )
 
-    if settings is None:
+    if invocation.needs_lock:
+        until_exit = _start_singleton(invocation, launch, awaited)
+    elif settings is None:
         until_exit = _start_unregistered(invocation, launch)
     else:
         until_exit = _start_registered(invocation, launch, settings, make_printer)
@@ -118,15 +128,20 @@ def run_program(invocation: Invocation, make_printer: Callable[[], Events]) -> i
     return _end_like_program(outcome, launch)
 
 
-def _await_dependencies(server: str) -> bool:
-    """Wait for the services that a scheduled job calls. Return False after a stop signal."""
+def _take_dependencies() -> list[str]:
+    """Return the services that a scheduled job calls, and hide their variable from the program."""
     awaited = os.environ.pop(AWAITED_VARIABLE, "")
+    return awaited.split(",") if awaited else []
+
+
+def _await_dependencies(services: Sequence[str], server: str) -> bool:
+    """Wait until some services are ready. Return False after a stop signal."""
 
     def wait() -> bool:
-        asyncio.run(wait_for_services(awaited.split(","), server))
+        asyncio.run(wait_for_services(services, server))
         return True
 
-    return not awaited or check_in_child(wait)
+    return check_in_child(wait)
 
 
 def _replace_this_process(command: Sequence[str], env: Mapping[str, str]) -> int:
@@ -157,15 +172,29 @@ def _start_unregistered(invocation: Invocation, launch: Launch) -> _UntilExit:
     if file_entry is None:
         return follow_unregistered(attach, invocation.stop_signal)
 
+    hide_info_logs_of_this_thread()
     guard = _guard_of(invocation)
-    # The recorder needs to know when the job's next run is due. Only a deployed job has a timer.
-    has_timer = file_entry.times and invocation.is_deployed
-    due_in_s = seconds_until_next_run(file_entry.times) if has_timer else None
-    recorder = Recorder(
-        file_entry.name, file_entry.kind, invocation.options, due_in_s, invocation.confirmation
-    )
     watch = unguarded if guard is None else guard.watch_under_systemd
-    return recorder.follow(attach, invocation.stop_signal, watch)
+    return recorder_for(file_entry, invocation).follow(attach, invocation.stop_signal, watch)
+
+
+def _start_singleton(invocation: Invocation, launch: Launch, awaited: list[str]) -> _UntilExit:
+    """Fork a supervisor, which starts the program once the returned coroutine holds the lock."""
+    assert invocation.file_entry is not None
+    limit = _memory_limit(invocation)
+    locked = LockedProgram(
+        launch.command,
+        launch.env,
+        launch.directory,
+        launch.upstream_sockets,
+        invocation.stop_signal,
+    )
+    attach = limit.explaining(partial(follow_program, locked.supervisor, None))
+
+    recorder = recorder_for(invocation.file_entry, invocation)
+    guard = _guard_of(invocation)
+    watch = unguarded if guard is None else guard.watch_under_systemd
+    return Singleton(invocation, locked, attach, recorder, awaited).follow(watch)
 
 
 def _start_registered(
@@ -219,7 +248,9 @@ def _start_registered(
         if isinstance(outcome, OSError):
             outcome = report_failed_start(launch.command[0], outcome, launch.env, launch.directory)
         exit_code = outcome if isinstance(outcome, int) else outcome.exit_code
-        failure = FailedStart(settings.get("id"), exit_code)
+        why_killed = "" if isinstance(outcome, int) else outcome.why_killed
+        reason = why_killed if is_memory_failure(why_killed) else ""
+        failure = FailedStart(settings.get("id"), exit_code, reason)
         await send_failed_start(invocation.confirmation, invocation.server, failure)
         return outcome
 
@@ -240,12 +271,18 @@ def _fork(invocation: Invocation, launch: Launch, own_sockets: Iterable[socket.s
         # Daemons exist only on Unix, so the check is not used.
         return lambda _daemon_check: start_program(launch.command, launch.env, launch.directory)
 
+    limit = _memory_limit(invocation)
     supervisor = fork_supervisor(launch.command, launch.env, launch.directory, own_sockets)
 
     # A stop also waits for the program's child processes, such as a server behind a shell script.
     # For a program of a file, its setting "drain" limits that wait, so no other limit applies.
     descendants_s = DESCENDANTS_S if invocation.file_entry is None else None
-    return partial(follow_program, supervisor, descendants_s)
+    return limit.explaining(partial(follow_program, supervisor, descendants_s))
+
+
+def _memory_limit(invocation: Invocation) -> MemoryLimit:
+    # Only a deployed program has a cgroup to itself.
+    return MemoryLimit(own_cgroup() if invocation.is_deployed else None)
 
 
 def _server_of(
@@ -303,7 +340,8 @@ def _guard_of(invocation: Invocation) -> StandingGuard | None:
 
 def _run_event_loop(invocation: Invocation, launch: Launch, until_exit: _UntilExit) -> _Outcome:
     """Wait for the program's end. Meanwhile, serve the upstreams, if there are any."""
-    log_warnings(str if invocation.file_entry is None else for_program_in_file)
+    reworded = str if invocation.file_entry is None else for_program_in_file
+    log_warnings(reworded, has_lock=invocation.needs_lock)
     if not launch.upstreams:
         return asyncio.run(until_exit)
 

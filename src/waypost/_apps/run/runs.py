@@ -8,15 +8,12 @@ Invariant: No error of the registry reaches the caller, and no outage delays the
 
 import asyncio
 import logging
-import re
 import secrets
 import signal
-import subprocess
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +21,8 @@ import msgspec
 from msgspec.structs import replace
 
 from waypost._apps.file.options import TIMED_OUT, OptionValues, timeout_failure, value_of
+from waypost._apps.file.programs import FileProgram
+from waypost._apps.file.schedules import next_times
 from waypost._apps.run.child import (
     NOT_EXECUTABLE,
     NOT_FOUND,
@@ -35,6 +34,7 @@ from waypost._apps.run.child import (
     shell_exit_code,
     status_text,
 )
+from waypost._apps.run.invocation import Invocation
 from waypost._apps.run.standing import confirmed_host
 from waypost._base.net.silence import silence_timeout
 from waypost._base.os.terminal import warn
@@ -49,12 +49,6 @@ from waypost._client.settings.options import TIMEOUT_S, connect_options
 from waypost.errors import Rejected, Unavailable, WaypostError, with_cause
 from waypost.model import qualified
 from waypost.model._limits import TEXT_CHARS_MAX
-
-# Matches the time in UTC, which has its own line on a machine in another zone.
-_NEXT_ELAPSE: Final = re.compile(r"(?:Next elapse|\(in UTC\)): \w+ ([\d-]+ [\d:]+) UTC")
-
-# The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
-_ANALYZE_S: Final = 5.0
 
 # The limit for writing the end, including this process's own stalls. `TIMEOUT_S` excludes them.
 _END_MAX_S: Final = 60.0
@@ -102,23 +96,21 @@ class TimeLimit:
 
 def seconds_until_next_run(schedule: str) -> float | None:
     """Return the time until a schedule elapses, or None if it never does or systemd is missing."""
-    try:
-        analysis = subprocess.run(
-            ["systemd-analyze", "calendar", "--", schedule],
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            encoding="utf-8",
-            errors="replace",
-            timeout=_ANALYZE_S,
-            check=False,
-        )
-    except OSError, subprocess.TimeoutExpired:
-        return None
+    times = next_times(schedule, time.time())
+    return times[0] - time.time() if times else None
 
-    elapse = _NEXT_ELAPSE.search(analysis.stdout)
-    if elapse is None:
-        return None
-    return datetime.fromisoformat(elapse[1]).replace(tzinfo=UTC).timestamp() - time.time()
+
+def recorder_for(program: FileProgram, invocation: Invocation) -> Recorder:
+    """Return the recorder for a run of a file's worker or job."""
+    # Without an entry, the variables could not be filled in. Most schedules have none.
+    schedule = program.schedule if invocation.file_entry is None else invocation.file_entry.times
+
+    def due_in_s() -> float | None:
+        has_timer = schedule and invocation.is_deployed
+        return seconds_until_next_run(schedule) if has_timer else None
+
+    options = invocation.options
+    return Recorder(program.name, program.kind, options, due_in_s, invocation.confirmation)
 
 
 class _Link(NamedTuple):
@@ -139,12 +131,12 @@ class Recorder:
         name: str,
         kind: str,
         options: Mapping[str, Any],
-        due_in_s: float | None = None,
+        due_in_s: Callable[[], float | None] = lambda: None,
         confirmation: Path | None = None,
     ) -> None:
         """Prepare the run of a worker or a job, with the options of ``waypost run``.
 
-        ``due_in_s`` is the time until the next run of a job with a schedule. ``confirmation`` is
+        ``due_in_s`` returns the time until the next run of a job with a timer. ``confirmation`` is
         the file of a deployed program, which names its machine.
         """
         self._name = name
@@ -152,11 +144,12 @@ class Recorder:
         self._server = options["server"]
         self._namespace = options["namespace"]
         self._due_in_s = due_in_s
-        self._limit = TimeLimit(name, options)
+        self.limit = TimeLimit(name, options)
 
         host = _printable(confirmed_host(confirmation))
         version = _printable(options.get("version", ""))
-        self._run = RecordRun(name, secrets.token_hex(8), host, version)
+        self.run_id = secrets.token_hex(8)
+        self._run = RecordRun(name, self.run_id, host, version)
         self._session = secrets.token_urlsafe(16)
 
         self._has_warned = False
@@ -167,7 +160,7 @@ class Recorder:
 
         self._task: asyncio.Task[None] | None = None
         self._link: _Link | None = None
-        self._opened_s = 0.0  # The event loop's time at which the link was created.
+        self._due_s: float | None = None  # The event loop's time at which the next run is due.
 
     async def follow(self, start: Start, stop_signal: int, guard: Guard) -> Program | OSError | int:
         """Run the program until it ends, and record its start and its end.
@@ -175,20 +168,22 @@ class Recorder:
         Return the ended program, or the error that has prevented its start. For a job that has
         exceeded its timeout, return the exit code ``TIMED_OUT``, however the job has then ended.
         """
-        _hide_info_logs_of_this_thread()
 
         def guard_with_limit(program: Program, stop: Stop) -> Stop:
-            self._limit.watch(program, stop)
+            self.limit.watch(program, stop)
             return guard(program, stop)
 
         self.open()
         is_job = self._kind == "job"
         result = await follow_unregistered(
-            start, stop_signal, self._mark_stopping, guard_with_limit, is_job=is_job
+            start, stop_signal, self.mark_stopping, guard_with_limit, is_job=is_job
         )
+        return await self.record_end(result)
 
-        if self._limit.failure:
-            await self.end(TIMED_OUT, self._limit.failure)
+    async def record_end(self, result: Program | OSError) -> Program | OSError | int:
+        """Record how the program has ended, and return the result for ``follow``."""
+        if self.limit.failure:
+            await self.end(TIMED_OUT, self.limit.failure)
             return TIMED_OUT
 
         if isinstance(result, OSError):
@@ -228,7 +223,7 @@ class Recorder:
             return
 
         self._namespace = options.namespace
-        self._opened_s = asyncio.get_running_loop().time()
+        self._find_next_run()
 
         channel = Channel(options)
         writes = WriteSender(channel)
@@ -248,6 +243,7 @@ class Recorder:
         channel, writes = self._link
         self._has_ended = True
         self._cancel_task()
+        self._find_next_run()
 
         give_up: GiveUp = "if_never_connected" if self._kind == "job" else "always"
         try:
@@ -255,7 +251,7 @@ class Recorder:
                 await channel.reconnect(give_up=give_up)
                 progress.heard()
                 run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
-                await _write(writes, run, _END_MAX_S)
+                await _write(writes, self._with_due_time(run), _END_MAX_S)
         except (TimeoutError, WaypostError) as error:
             expects_registry = channel.has_connected or self._server != ADDRESS_DEFAULT
             if expects_registry:
@@ -300,7 +296,8 @@ class Recorder:
                 # attempt, the task therefore reads first, and writes only if that can succeed.
                 if not has_tried or await self._lacks_run(connection):
                     has_tried = True
-                    await _write(writes, self._running())
+                    run = replace(self._run, session=self._session)
+                    await _write(writes, self._with_due_time(run))
             except WaypostError as error:
                 if error.retryable:
                     pause_s = RETRY_S
@@ -309,13 +306,15 @@ class Recorder:
 
             await asyncio.sleep(pause_s)
 
-    def _running(self) -> RecordRun:
-        run = replace(self._run, session=self._session)
-        if self._due_in_s is None:
+    def _find_next_run(self) -> None:
+        due_in_s = self._due_in_s()
+        self._due_s = None if due_in_s is None else asyncio.get_running_loop().time() + due_in_s
+
+    def _with_due_time(self, run: RecordRun) -> RecordRun:
+        if self._due_s is None:
             return run
 
-        elapsed_s = asyncio.get_running_loop().time() - self._opened_s
-        remaining_ms = round((self._due_in_s - elapsed_s) * 1000)
+        remaining_ms = round((self._due_s - asyncio.get_running_loop().time()) * 1000)
         return replace(run, due_in_ms=max(0, remaining_ms))
 
     async def _attach(self, connection: NodeConnection) -> None:
@@ -337,7 +336,8 @@ class Recorder:
                 return True
         return False
 
-    def _mark_stopping(self) -> None:
+    def mark_stopping(self) -> None:
+        """Note a request to stop, after which the end of a worker is no failure."""
         self._is_stopping = True
 
     def _cancel_task(self) -> None:
@@ -368,7 +368,7 @@ async def _notice_silence(channel: Channel) -> None:
             await channel.connected()
 
 
-def _hide_info_logs_of_this_thread() -> None:
+def hide_info_logs_of_this_thread() -> None:
     """Hide the informational messages of this thread's registry client.
 
     The proxy's client, which has its own thread, already reports its connections.

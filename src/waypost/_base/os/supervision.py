@@ -102,7 +102,8 @@ class Supervision:
         self._program = program
         self._has_wrapper = True
         self._wrapper_group = os.getpgrp()
-        self._is_stopping = False  # Whether the supervisor itself has sent SIGTERM.
+        self._stop_signal: int = signal.SIGTERM
+        self._is_stopping = False  # Whether the supervisor itself has sent that signal.
 
         # Whether the program's main process runs. Its descendants may outlive it.
         self._is_running = True
@@ -145,10 +146,10 @@ class Supervision:
             self._kill()
 
     def _stop(self) -> None:
-        """Send SIGTERM to the program once, and later to the processes that outlive it."""
+        """Send the stop signal to the program once, and later to the processes that outlive it."""
         if not self._is_stopping:
             self._is_stopping = True
-            self._signal_program(signal.SIGTERM)
+            self._signal_program(self._stop_signal)
 
     def _kill(self) -> None:
         self._signal_remaining(signal.SIGKILL)
@@ -237,8 +238,8 @@ class Supervision:
         if status is not None:
             self._report(f"ended {status} {int(are_any_left)}")
             if self._is_stopping:
-                # The program may have been a shell, which does not forward SIGTERM to its children.
-                self._signal_remaining(signal.SIGTERM)
+                # The program may have been a shell, which does not forward signals to its children.
+                self._signal_remaining(self._stop_signal)
         return are_any_left
 
     def _flush_output(self, are_any_left: bool) -> None:  # noqa: ARG002  (for the subclass)
