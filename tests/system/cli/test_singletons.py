@@ -158,7 +158,7 @@ def test_superseded_standby_never_starts(
 def test_singleton_is_refused_without_a_registry(start: Start, more: dict[str, Any]) -> None:
     result = start("beat", is_deployed=False, **more).wait()
 
-    assert (result.code, result.out) == (2, "")
+    assert (result.code, result.out) == (64, "")
     assert "needs a lock" in result.err
 
 

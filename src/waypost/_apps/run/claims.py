@@ -133,7 +133,7 @@ class Claims:
             claimed_s = None
 
         after_s = self._deployed_s if claimed_s is None else claimed_s
-        times = await asyncio.to_thread(self._times_after, after_s)
+        times = await asyncio.to_thread(self._times_after, max(0, after_s))
         if not times:
             self._times_after.cache_clear()
             raise Skipped("'systemd-analyze calendar' gives no further time for its schedule.")
