@@ -250,7 +250,7 @@ async def list_workers(registry: waypost.Registry) -> None:
             output.styled(worker.state, _PROGRAM_STYLES.get(worker.state, "")),
             _running_text(worker),
             _of_running(worker, "version"),
-            _of_running(worker, "host"),
+            _hosts_text(worker),
         )
         for worker in workers
     )
@@ -301,13 +301,23 @@ async def _programs_of_kind(registry: waypost.Registry, kind: str) -> list[Progr
 
 
 def _job_state_text(job: ProgramHealth) -> str:
-    return "first run" if job.state == "never ran" and job.running else job.state
+    return "first run" if job.state == "never ran" and job.running else job.label
 
 
 def _running_text(worker: ProgramHealth) -> str:
     if worker.running < (worker.min_instances or 0):
         return f"{worker.running}, needs {worker.min_instances}"
     return str(worker.running)
+
+
+def _hosts_text(worker: ProgramHealth) -> str:
+    if not worker.is_singleton:
+        return _of_running(worker, "host")
+
+    running = [run for run in worker.runs if run.state == "running"]
+    running.sort(key=lambda run: (run.is_standby, run.host))
+    hosts = [f"{run.host} ({'standby' if run.is_standby else 'active'})" for run in running]
+    return ", ".join(hosts) or "-"
 
 
 def _of_running(worker: ProgramHealth, field: str) -> str:

@@ -92,6 +92,9 @@ def _print_application(application: ApplicationHealth) -> None:
 
     if application.placements:
         output.print_table(_HEADINGS, map(_row_of, application.placements))
+        for placement in application.placements:
+            if placement.why:
+                output.print_line(f"{placement.program} on {placement.machine}:", placement.why)
     else:
         output.echo("It has no deployed programs.")
 
@@ -102,12 +105,13 @@ def _print_application(application: ApplicationHealth) -> None:
 
 def _row_of(placement: PlacementHealth) -> list[str | Text]:
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
+    style = "" if placement.label == "standby" else _STYLES.get(placement.state, "")
     return [
         placement.machine,
         placement.program,
         f"{count}{placement.version}" or "-",
         _replicas_text(placement),
-        output.styled(placement.label, _STYLES.get(placement.state, "")),
+        output.styled(placement.label, style),
         _age_text(placement.age_ms),
         placement.folder or "-",
         placement.build or "-",
@@ -119,7 +123,10 @@ def _replicas_text(placement: PlacementHealth) -> str:
     parts = list[str]()
     for group in placement.replicas:
         version = "" if group.version == placement.version else f" ({group.version})"
-        parts.append(f"{group.count} {group.state}{version}")
+        state: str = group.state
+        if placement.is_singleton and placement.kind == "worker":
+            state = "standby" if placement.is_standby else "active"
+        parts.append(f"{group.count} {state}{version}")
     return ", ".join(parts) or "-"
 
 

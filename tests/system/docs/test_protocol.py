@@ -72,7 +72,7 @@ INTERNAL = {
     commands.RemoveMachine,
     *(commands.ReapCheck, commands.RaiseVersion),
     *(commands.Attach, commands.Detach, commands.Suspect, commands.Expire, commands.Sweep),
-    *(commands.MarkRestored, commands.SetMutualTls),
+    *(commands.MarkMissed, commands.MarkRestored, commands.SetMutualTls),
     *(commands.LogBatch, commands.Origin, commands.ActFor, commands.LogOut),
     *(commands.Quota, *get_args(commands.IdentityCommand), *get_args(commands.TrustCommand)),
     # The key commands that the other APIs use.

@@ -25,7 +25,7 @@ from waypost._base.protocol.versions import NEWEST, V2
 from waypost._server.catalog import transactions
 from waypost._server.catalog.access import identities, token_expiry, trust, trust_rules, workloads
 from waypost._server.catalog.access.permissions import needs_identity
-from waypost._server.catalog.configuration import applications, declarations, runs
+from waypost._server.catalog.configuration import applications, declarations, due_runs, runs
 from waypost._server.catalog.deduplication import EXPIRY_MS
 from waypost._server.catalog.failed_entry import FailedEntry
 from waypost._server.catalog.history import Author, EntryChanges
@@ -231,6 +231,7 @@ _HANDLERS: Final[tuple[_Handler, ...]] = (
     declarations.apply,
     runs.record_run,
     applications.put_application,
+    due_runs.mark_missed,
     rules.set_routing,
     rules.set_mutual_tls,
     registrations.deregister,

@@ -1,6 +1,7 @@
 """The catalog's data and read methods. All modifications go through ``apply``."""
 
 from collections.abc import Callable, Iterator, Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -11,7 +12,8 @@ from waypost._base.protocol.native.applications import ApplicationRecord
 from waypost._base.protocol.native.commands import ActFor, Command, Outcome, Suspect
 from waypost._base.protocol.native.declarations import Entry, EntryChange
 from waypost._base.protocol.routing.rules import RoutingRule
-from waypost._base.protocol.versions import NEWEST
+from waypost._base.protocol.versioned import since
+from waypost._base.protocol.versions import NEWEST, V4
 from waypost._server.catalog.deduplication import Origins
 from waypost._server.catalog.history import Author, EntryChanges, History
 from waypost._server.catalog.rows import Row, unpack
@@ -58,9 +60,20 @@ class Crash(msgspec.Struct, frozen=True, array_like=True, gc=False):
     owner: str
 
 
+class Due(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The next run of a scheduled job on one machine."""
+
+    at_ms: int | None = None  # The cluster time at which it is due, or None if that is unknown.
+    is_missed: bool = False  # Whether a run has not started in time, and none has started since.
+
+
+Dues = dict[str, dict[str, Due]]  # By program and machine.
+
+
 class StoredApplication(msgspec.Struct, frozen=True, array_like=True):
     record: ApplicationRecord
     written_ms: int  # The cluster time of the latest write.
+    dues: Annotated[Dues, since(V4)] = {}
 
 
 class Applied(msgspec.Struct):

@@ -843,6 +843,20 @@ class PutApplication(msgspec.Struct, frozen=True, array_like=True, tag=75, gc=Fa
     departures: tuple[Departure, ...] = ()
 
 
+class MarkMissed(msgspec.Struct, frozen=True, array_like=True, tag=80, gc=False):
+    """Record that a job's scheduled run has not started on a machine.
+
+    The command returns 1, or 0 if the run is already marked or the due time has changed.
+    """
+
+    SINCE_VERSION: ClassVar[int] = V4
+
+    source: str
+    program: str
+    machine: str
+    due_ms: int  # The stored cluster time that the node has judged.
+
+
 # Groups of commands
 
 
@@ -890,6 +904,7 @@ Command = (
     | PutApplication
     | SetMutualTls
     | RecordRun
+    | MarkMissed
     | AllOrNothing
     | ActFor
 )
@@ -909,6 +924,7 @@ InternalCommand = (
     | ExpireCredentials
     | RaiseVersion
     | MarkRestored
+    | MarkMissed
     | SetRouting
 )
 

@@ -13,6 +13,7 @@ KILLED_AT_STOP: Final = "was killed, because it had not stopped within its drain
 LOST_LOCK: Final = "was stopped, because it had lost its lock"
 
 _OVER_MEMORY: Final = "exceeded its memory limit"
+MEMORY_ADVICE: Final = "Raise its memory in the file and deploy, or make it use less."
 
 ProgramState = Literal[
     "running", "degraded", "down", "absent", "succeeded", "failed", "overdue", "never ran"
@@ -48,7 +49,7 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     A worker is ``running`` if it has at least its minimum of replicas. It is ``degraded`` if it has
     fewer, or if one of several replicas keeps crashing. It is ``down`` if it has no replica, or
     only one that keeps crashing. It is ``absent`` if it has no replica but that is no problem, as
-    during a restart.
+    during a restart. Only the active replica of a singleton counts.
 
     A job has ``succeeded`` or ``failed`` according to its latest run that has ended, or it ``never
     ran``. It is ``overdue`` while a run is still going although the next one is due.
@@ -70,7 +71,7 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     is_singleton: bool = False
     """Whether the program runs on at most one machine at a time."""
     is_missed: bool = False
-    """Whether a scheduled run of the job has not started. The state is then ``overdue``."""
+    """Whether a scheduled run of the job has not started. It is then ``overdue`` or ``failed``."""
 
     @property
     def label(self) -> str:
@@ -83,6 +84,11 @@ class ProgramList(msgspec.Struct, frozen=True):
 
     programs: list[ProgramHealth]
     """The programs in the order of their names, those with a problem first."""
+
+
+def has_crashed(failure: str) -> bool:
+    """Return True if a worker's failure is its own, and not the result of a stop."""
+    return failure not in ("", KILLED_AT_STOP, LOST_LOCK)
 
 
 def singleton_key(name: str) -> str:

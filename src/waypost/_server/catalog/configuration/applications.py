@@ -25,6 +25,7 @@ from waypost._base.protocol.native.commands import Outcome, PutApplication, Refu
 from waypost._base.protocol.native.declarations import NAMED_KINDS, EntryKind
 from waypost._base.protocol.versions import V2
 from waypost._server.catalog.access.identities import access_changed, without_tokens
+from waypost._server.catalog.configuration.due_runs import dues_after_write
 from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.instances.registrations import remove
 from waypost._server.catalog.state import Catalog, StoredApplication
@@ -97,7 +98,8 @@ def put_application(catalog: Catalog, command: PutApplication) -> Outcome:
             "again when it has ended.",
         )
 
-    catalog.applications[record.source] = StoredApplication(record, catalog.now_ms)
+    dues = dues_after_write(record, stored, catalog.now_ms)
+    catalog.applications[record.source] = StoredApplication(record, catalog.now_ms, dues)
 
     departures = [
         departure
@@ -215,10 +217,17 @@ def _remove_instances(catalog: Catalog, departures: Sequence[Departure]) -> bool
     return catalog.services.instance_count < count_before
 
 
+def application_of(
+    catalog: Catalog, kind: EntryKind, name: ServiceName
+) -> StoredApplication | None:
+    """Return the deployed application that has declared a program, if any has."""
+    source = catalog.declarations.sources.get((kind, name))
+    return catalog.applications.get(source.name) if source else None
+
+
 def is_paused(catalog: Catalog, kind: EntryKind, name: ServiceName) -> bool:
     """Return True if a deploy has given a declared program no replicas on any machine."""
-    source = catalog.declarations.sources.get((kind, name))
-    stored = catalog.applications.get(source.name) if source else None
+    stored = application_of(catalog, kind, name)
     if stored is None:
         return False
     programs = stored.record.programs.values()

@@ -16,7 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from waypost._base.protocol.native.commands import Outcome, RecordRun, Refused
-from waypost._base.protocol.native.programs import KILLED_AT_STOP, REPLICAS_MAX
+from waypost._base.protocol.native.programs import REPLICAS_MAX, has_crashed
+from waypost._server.catalog.configuration.due_runs import note_run
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.declarations import Run
 from waypost.errors import Rejected
@@ -62,7 +63,9 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
         due_in_ms=command.due_in_ms,
     )
     if name in table.workers:
-        run = _with_crashes(run, table.runs.get(name, ()))
+        run = _with_crashes(run, table.runs.get(name, ()), table.workers[name].singleton)
+    else:
+        note_run(catalog, command)
 
     if is_start:
         running.append(run)
@@ -73,7 +76,7 @@ def record_run(catalog: Catalog, command: RecordRun) -> Outcome:
     return 0
 
 
-def _with_crashes(run: Run, stored: Sequence[Run]) -> Run:
+def _with_crashes(run: Run, stored: Sequence[Run], is_singleton: bool) -> Run:
     """Return a worker's run with its count of consecutive crashes, given the stored runs.
 
     For example, two replicas start after a crash with the count 1, and both starts get that count.
@@ -83,13 +86,18 @@ def _with_crashes(run: Run, stored: Sequence[Run]) -> Run:
     if same_run is not None and same_run.failure:  # The write was repeated.
         return replace(run, crashes=same_run.crashes, first_crash_ms=same_run.first_crash_ms)
 
-    # A starting run inherits the count from the latest crash. An ending run continues from its own
-    # start instead, so that replicas that crash together count as one crash.
-    previous = same_run or _latest_crash(run, stored)
+    if is_singleton:
+        # Its program moves with each crash, to a run that may have been a standby for days.
+        crashes = [other for other in stored if other.crashes and other.version == run.version]
+        previous = crashes[-1] if crashes and has_crashed(run.failure) else None
+    else:
+        # A starting run inherits the count from the latest crash. An ending run continues from its
+        # own start instead, so that replicas that crash together count as one crash.
+        previous = same_run or _latest_crash(run, stored)
     if previous is not None and run.since_ms - previous.since_ms < CRASH_GAP_MS:
         run = replace(run, crashes=previous.crashes, first_crash_ms=previous.first_crash_ms)
 
-    if run.failure in ("", KILLED_AT_STOP):  # This run has not crashed.
+    if not has_crashed(run.failure):
         return run
     first_crash_ms = run.first_crash_ms if run.crashes else run.since_ms
     return replace(run, crashes=run.crashes + 1, first_crash_ms=first_crash_ms)

@@ -28,6 +28,7 @@ from waypost._base.protocol.native.commands import (
     SetRouting,
 )
 from waypost._server.catalog.clock_counts import count_at
+from waypost._server.catalog.configuration.due_runs import forget_due_times
 from waypost._server.catalog.instances.checks import SIGNS_OF_LIFE, set_silence
 from waypost._server.catalog.keys.lock_sessions import close_lock_session
 from waypost._server.catalog.routing.rollouts import in_state
@@ -79,6 +80,7 @@ def mark_restored(catalog: Catalog, command: MarkRestored) -> Outcome:
 
     catalog.restored_as = command.cluster
     catalog.restored_ms = catalog.now_ms
+    forget_due_times(catalog)
 
     # A native lock may have passed to another holder since the backup.
     for lock_session in catalog.lock_sessions.all():

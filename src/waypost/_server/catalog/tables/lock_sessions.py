@@ -71,6 +71,10 @@ class LockSessionTable:
         """Return the id of a key's oldest native session, or "" if it has none."""
         return next(iter(self._queues.get(key, ())), "")
 
+    def queue(self, key: str) -> list[LockSession]:
+        """Return the native sessions that hold a key or wait for it, oldest first."""
+        return [self._by_id[session_id] for session_id in self._queues.get(key, ())]
+
     def all(self) -> list[LockSession]:
         return list(self._by_id.values())
 

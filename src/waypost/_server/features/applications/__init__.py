@@ -15,6 +15,8 @@ The other modules:
 - ``programs`` decides the states of workers and jobs, with their crash loops and their problems,
   such as ``WorkerDown`` and ``JobFailed``. A service's state is in ``features/diagnostics/``, where
   ``crashes.py`` also counts the failed starts of its replicas.
+- ``singletons`` tells a singleton's active replica from its standbys, and ``missed_runs`` finds the
+  scheduled runs that have not started.
 - ``standings`` tells a running program whether a later deploy has superseded it, and reports
   ``ProgramStopped`` and ``MountLost``.
 
@@ -23,7 +25,8 @@ The parts in other layers:
 - ``_base/protocol/native/``: ``applications.py`` has the record and its limits, and
   ``application_requests.py`` validates a write. ``placements.py`` has the rows of ``waypost ps``,
   ``programs.py`` the states of workers and jobs, and ``standing.py`` a program's request.
-- ``catalog/configuration/``: ``applications.py`` stores the records, and ``runs.py`` the runs.
+- ``catalog/configuration/``: ``applications.py`` stores the records, ``runs.py`` the runs, and
+  ``due_runs.py`` the times of the next ones.
 - ``api/native/``: ``admin_requests.py`` receives a record, ``lookups.py`` serves the lists, and
   ``handler.py`` the standings. ``api/rest/console_handlers.py`` serves the console, whose pages are
   ``api/rest/console/applications.js`` and ``api/rest/console/programs.js``.

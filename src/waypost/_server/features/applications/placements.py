@@ -37,18 +37,22 @@ from waypost._base.protocol.native.placements import (
     ReplicaState,
     kept_releases,
 )
+from waypost._base.protocol.native.programs import MEMORY_ADVICE, is_memory_failure
 from waypost._base.protocol.problems import NodeProblem
 from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.configuration.applications import Replica, is_deploying, replicas_of
 from waypost._server.catalog.configuration.runs import split_runs
 from waypost._server.catalog.state import Catalog, StoredApplication
 from waypost._server.catalog.tables.declarations import Run
+from waypost._server.features.applications.missed_runs import missed_machines
 from waypost._server.features.applications.programs import (
     GRACE_NS,
     STEADY_MS,
     ProgramStates,
+    recent_memory_kills,
     worker_loops,
 )
+from waypost._server.features.applications.singletons import roles_of
 from waypost._server.features.diagnostics.crashes import Losses
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.registry.metrics import Metric, metric
@@ -112,8 +116,8 @@ class _Comparison:
         self._catalog = catalog
         self._losses = losses
         self._has_lost_paths = has_lost_paths
+        self._stored = stored
         self._record = stored.record
-        self._written_ms = stored.written_ms
         self._now_ms = now_ms
         self._is_deploying = is_deploying(stored, now_ms)
 
@@ -150,12 +154,54 @@ class _Comparison:
         by_machine = yield from self._replicas_by_machine(program)
         latest_runs = self._latest_job_runs(program)
 
+        missed = missed_machines(self._stored, name)
+        standbys = self._standby_machines(program)
+        memory_kills = self._memory_kills(program, latest_runs)
+
         placements = list[PlacementHealth]()
         for machine, replicas in by_machine.items():
-            latest_run = latest_runs.get(machine)
-            placements.append(self._judge(name, program, machine, replicas, latest_run))
+            health = self._judge(name, program, machine, replicas, latest_runs.get(machine))
+            is_missed = machine in missed
+            health = replace(
+                health,
+                state="failed" if is_missed else health.state,
+                label="",
+                is_singleton=bool(standbys) or self._is_singleton(program),
+                is_standby=machine in standbys,
+                is_missed=is_missed,
+                why=memory_kills.get(machine, ""),
+            )
+            placements.append(health)
             yield
         return placements
+
+    def _is_singleton(self, program: RecordedProgram) -> bool:
+        table = self._catalog.declarations
+        entry = table.workers.get(program.service) or table.jobs.get(program.service)
+        return entry is not None and entry.singleton
+
+    def _standby_machines(self, program: RecordedProgram) -> set[str]:
+        running, _ = split_runs(self._catalog, program.service)
+        roles = roles_of(self._catalog, program.service, running)
+
+        machines = {_machine_of(program, run) for run in roles.standbys}
+        if roles.active is not None:
+            machines.discard(_machine_of(program, roles.active))
+        return machines
+
+    def _memory_kills(
+        self, program: RecordedProgram, latest_runs: dict[str, Run]
+    ) -> dict[str, str]:
+        """Return a note for each machine on which the memory limit has lately killed a program."""
+        if program.kind == "service":
+            kills = self._losses.memory_kills(program.service)
+            return {program.current_name(machine): note for machine, note in kills.items()}
+
+        if program.kind == "worker":
+            runs = recent_memory_kills(*split_runs(self._catalog, program.service), self._now_ms)
+        else:
+            runs = [run for run in latest_runs.values() if is_memory_failure(run.failure)]
+        return {_machine_of(program, run): f"It {run.failure}. {MEMORY_ADVICE}" for run in runs}
 
     def _replicas_by_machine(self, program: RecordedProgram) -> Steps[dict[str, list[Replica]]]:
         """Group a program's replicas. A recorded machine without any gets an empty list."""
@@ -171,7 +217,12 @@ class _Comparison:
             return {}
 
         _, ended = split_runs(self._catalog, program.service)
-        latest_runs = {program.current_name(short_name(run.host)): run for run in ended}
+        if self._is_singleton(program):
+            # A success on any machine makes up for the earlier runs on all of them.
+            successes = [at for at, run in enumerate(ended) if _has_succeeded(run)]
+            ended = ended[max(successes, default=0) :]
+
+        latest_runs = {_machine_of(program, run): run for run in ended}
         if program.is_scheduled:
             return latest_runs
 
@@ -249,8 +300,10 @@ class _Comparison:
         up_to_date = len(heard) - len(other_versions)
         missing = max(0, wanted - up_to_date)
         strays = [replica for replica in other_versions if not self._may_finish(program, replica)]
-        # A copy of a machine can run a worker under the original's name.
-        surplus = max(0, up_to_date - wanted) if program.kind == "worker" else 0
+        # A copy of a machine can run a worker under the original's name. A singleton's lock makes
+        # that harmless, and a run that has lost the lock often cannot record its end.
+        may_be_copied = program.kind == "worker" and not self._is_singleton(program)
+        surplus = max(0, up_to_date - wanted) if may_be_copied else 0
         return _Difference(missing, unrecorded=len(strays) + surplus, is_being_replaced=False)
 
     def _may_finish(self, program: RecordedProgram, replica: Replica) -> bool:
@@ -261,7 +314,7 @@ class _Comparison:
             return False
 
         # A deploy does not stop a running job, so a run from an earlier deploy may still be there.
-        started_before_deploy_ended = replica.since_ms <= self._written_ms
+        started_before_deploy_ended = replica.since_ms <= self._stored.written_ms
         version_was_deployed = replica.version in program.history
         return started_before_deploy_ended or version_was_deployed
 
@@ -286,6 +339,14 @@ class _Comparison:
             return None
         # The catalog may have changed since the comparison began.
         return max(0, self._now_ms - since_ms)
+
+
+def _machine_of(program: RecordedProgram, run: Run) -> str:
+    return program.current_name(short_name(run.host))
+
+
+def _has_succeeded(ended: Run) -> bool:
+    return ended.exit_code is not None and not ended.failure
 
 
 def _on_former_machines(program: RecordedProgram) -> RecordedProgram:
@@ -364,7 +425,7 @@ class _SilentMachines:
             placed.service
             for placed in placements
             if placed.health.machine not in silent
-            and placed.health.state not in ("healthy", "running")
+            and (placed.health.why or placed.health.state not in ("healthy", "running"))
         }
         # The services and workers whose warnings the silent machines explain.
         self.degraded = {
@@ -423,8 +484,10 @@ def _silent_machines(placements: Sequence[_Placed]) -> dict[str, list[_Placed]]:
         groups = (group for placed in on_machine for group in placed.health.replicas)
         is_heard = any(group.state != "silent" for group in groups)
         lost = [placed for placed in on_machine if placed.health.state == "missing"]
-        # A crash loop shows that the machine runs, even between two starts.
+        # A crash loop shows that the machine runs, even between two starts. So does a kill at the
+        # memory limit of a replica that is missing.
         has_crashes = any(placed.health.is_crashing for placed in on_machine)
+        has_crashes |= any(placed.health.why for placed in lost)
         if not is_heard and not has_crashes and any(placed.is_overdue for placed in lost):
             silent[machine] = lost
     return silent
@@ -560,6 +623,8 @@ class PlacementStates:
             is_new = placement.age_ms is not None and placement.age_ms < STEADY_MS
             if placement.is_crashing:
                 pass  # The problem of the service or the worker names the cause.
+            elif placement.is_singleton and application.is_deploying and missing not in earlier:
+                pass  # The deploy starts no replica until the active one has drained.
             elif placement.missing:
                 faults[missing] = self._extended(earlier.get(missing))
             elif missing in earlier and placement.wanted and is_new:

@@ -9,21 +9,29 @@ loses its connection for a moment. They are ignored for ``GRACE_NS``.
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
 from waypost._base.protocol.native.programs import (
     KILLED_AT_STOP,
+    MEMORY_ADVICE,
     ProgramHealth,
     ProgramRun,
     ProgramState,
+    is_memory_failure,
 )
 from waypost._base.protocol.problems import NodeProblem, Severity
-from waypost._server.catalog.configuration.applications import is_paused
+from waypost._server.catalog.configuration.applications import (
+    application_of,
+    is_deploying,
+    is_paused,
+)
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.declarations import Run
+from waypost._server.features.applications.missed_runs import MissedRuns, missed_machines_of
+from waypost._server.features.applications.singletons import Roles, roles_of
 from waypost._server.features.diagnostics.crashes import LOOP_CRASHES, clock_text, is_replaced
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
@@ -38,7 +46,7 @@ STEADY_MS: Final = 10_000
 # How long a replica must run after a crash loop to count as up. Most programs load faster.
 _RECOVERED_MS: Final = 60_000
 
-# How long the kill of a stopping worker is reported as a problem. The time lets an alert fire.
+# How long the kill of a worker is reported as a problem. The time lets an alert fire.
 _KILL_SHOWN_MS: Final = 10 * 60_000
 
 _LOST: Final = "lost contact with the registry, so it was probably killed or its machine is down"
@@ -46,9 +54,14 @@ _LOST: Final = "lost contact with the registry, so it was probably killed or its
 # How long a worker may lack replicas, or a job be out of contact, before that is a problem. It
 # allows for a restart. Together with the lease, a dead machine is still reported within 30 s.
 GRACE_NS: Final = 15_000_000_000
+# How long a singleton may have no active replica. A takeover needs up to 20 s.
+_SINGLETON_GRACE_NS: Final = 60_000_000_000
 
 # The number of running processes that a list of all programs shows for each.
 _LISTED_MAX: Final = 5
+
+
+_Label = ProgramState | Literal["missed"]
 
 
 class _Verdict(NamedTuple):
@@ -67,7 +80,29 @@ def worker_loops(catalog: Catalog, name: ServiceName, now_ms: int) -> list[Run]:
         is_repeated = is_recent_crash and run.crashes >= LOOP_CRASHES
         if is_repeated and not is_replaced(run.version, run.first_crash_ms, replicas):
             loops.append(run)
+
+    worker = catalog.declarations.workers.get(name)
+    if loops and worker is not None and worker.singleton:
+        # A singleton's loop includes the machines of its first crashes.
+        first_ms = loops[-1].first_crash_ms
+        return [run for run in ended if run.crashes and run.first_crash_ms == first_ms]
     return loops
+
+
+def recent_memory_kills(running: list[Run], ended: list[Run], now_ms: int) -> list[Run]:
+    """Return a worker's runs that the memory limit has lately killed, unless a deploy followed."""
+    replicas = [(run.version, run.since_ms) for run in running]
+    return [
+        run
+        for run in ended
+        if is_memory_failure(run.failure)
+        and now_ms - run.since_ms < _KILL_SHOWN_MS
+        and not is_replaced(run.version, run.since_ms, replicas)
+    ]
+
+
+def _advice(failure: str, otherwise: str) -> str:
+    return MEMORY_ADVICE if is_memory_failure(failure) else otherwise
 
 
 def _failure_of(ended: Run) -> str:
@@ -97,15 +132,38 @@ def _judge_crash_loop(crash: Run, running: list[Run], now_ms: int) -> _Verdict:
         run for run in running if run.host == crash.host and run.since_ms >= crash.since_ms
     ]
     if not restarted:
-        why += " Read its log, and fix the cause."
+        why += " " + _advice(crash.failure, "Read its log, and fix the cause.")
     else:
         why += (
             f" It has been running since {clock_text(restarted[-1].time_ms)}. Without another "
             f"crash, this problem ends at {clock_text(crash.time_ms + CRASH_GAP_MS)}."
         )
-        if now_ms - restarted[-1].since_ms < _RECOVERED_MS:
+        if is_memory_failure(crash.failure):
+            why += f" {MEMORY_ADVICE}"
+        elif now_ms - restarted[-1].since_ms < _RECOVERED_MS:
             why += " Read its log, unless you have fixed the cause."
     return _Verdict("degraded" if is_any_replica_up else "down", why)
+
+
+def _judge_singleton_loop(crash: Run, *, has_recovered: bool) -> _Verdict:
+    """Judge a singleton that keeps crashing, on any machines."""
+    why = (
+        f"It has crashed {crash.crashes} times in a row. The last time, at "
+        f"{clock_text(crash.time_ms)}, {_named('the replica', crash)} {crash.failure}. "
+        f"{_advice(crash.failure, 'Read its log, and fix the cause.')} Without another crash, this "
+        f"problem ends at {clock_text(crash.time_ms + CRASH_GAP_MS)}."
+    )
+    return _Verdict("degraded" if has_recovered else "down", why)
+
+
+def _judge_inactive_singleton(roles: Roles) -> _Verdict:
+    """Judge a singleton that has only standbys."""
+    hosts = listed(sorted({run.host for run in roles.standbys}))
+    if roles.is_locked:
+        cause = "another process holds its lock. Find that with 'waypost key list', and stop it."
+    else:
+        cause = "none has taken its free lock. Run 'waypost logs' there to see why."
+    return _Verdict("down", f"It has only standbys, on {hosts}, and {cause}")
 
 
 def _judge_worker_below_minimum(steady: int, minimum: int, ended: list[Run]) -> _Verdict:
@@ -113,7 +171,8 @@ def _judge_worker_below_minimum(steady: int, minimum: int, ended: list[Run]) -> 
     why = f"It has {steady} of the {minimum} that it needs. " if minimum > 1 else ""
     failure = _latest_failure(ended)
     if failure:
-        why += f"{_named('A replica', ended[-1])} {failure}. Read its log, and restart it."
+        advice = _advice(failure, "Read its log, and restart it.")
+        why += f"{_named('A replica', ended[-1])} {failure}. {advice}"
     else:
         why += "Start it with 'waypost run --file', or change the declaration."
     return _Verdict("degraded" if steady else "down", why)
@@ -122,9 +181,10 @@ def _judge_worker_below_minimum(steady: int, minimum: int, ended: list[Run]) -> 
 def _judge_normal_worker(running: list[Run], ended: list[Run], now_ms: int) -> _Verdict:
     """Judge a worker that has no crash loop and no lasting shortage of replicas."""
     killed = [run for run in ended if _is_recent_kill(run, now_ms)]
+    killed += recent_memory_kills(running, ended, now_ms)
     if killed:
-        why = f"{_named('A replica', killed[-1])} {KILLED_AT_STOP}."
-        advice = "Raise drain, or set the stop_signal that it obeys."
+        why = f"{_named('A replica', killed[-1])} {killed[-1].failure}."
+        advice = _advice(killed[-1].failure, "Raise drain, or set the stop_signal that it obeys.")
         ends = f"This problem ends at {clock_text(killed[-1].time_ms + _KILL_SHOWN_MS)}."
         return _Verdict("degraded", f"{why} {advice} {ends}")
     return _Verdict("running" if running else "absent")
@@ -143,8 +203,16 @@ def judge_job(running: list[Run], ended: list[Run], now_ms: int) -> _Verdict:
     failure = _latest_failure(ended)
     if not failure:
         return _Verdict("succeeded")
-    why = f"{_named('The run', ended[-1])} {failure}. Read its log, and run it again."
-    return _Verdict("failed", why)
+    advice = _advice(failure, "Read its log, and run it again.")
+    return _Verdict("failed", f"{_named('The run', ended[-1])} {failure}. {advice}")
+
+
+def _why_missed(machines: list[str], *, is_singleton: bool) -> str:
+    place = f"{'any of ' if is_singleton and len(machines) > 1 else ''}{listed(machines)}"
+    return (
+        f"A run was due over five minutes ago, but none has been recorded on {place}. Check that "
+        "the machine is up, and run 'systemctl list-timers --all' and 'waypost logs' there."
+    )
 
 
 def _latest_failure(ended: list[Run]) -> str:
@@ -174,10 +242,11 @@ class _ProblemTemplate(NamedTuple):
 
 
 # The states that are problems.
-_PROBLEMS: Final[dict[ProgramState, _ProblemTemplate]] = {
+_PROBLEMS: Final[dict[_Label, _ProblemTemplate]] = {
     "down": _ProblemTemplate("WorkerDown", "error", "No replica of the worker {0} stays running."),
     "failed": _ProblemTemplate("JobFailed", "error", "The latest run of the job {0} has failed."),
-    "overdue": _ProblemTemplate("JobOverdue", "error", "The job {0} has missed a scheduled run."),
+    "overdue": _ProblemTemplate("JobOverdue", "error", "A run of the job {0} takes too long."),
+    "missed": _ProblemTemplate("JobMissed", "error", "The job {0} has not started on schedule."),
     "degraded": _ProblemTemplate(
         "WorkerDegraded", "warning", "The worker {0} has missing or failing replicas."
     ),
@@ -199,10 +268,10 @@ class _GraceTimers:
         else:
             self.started_ns.pop(name, None)
 
-    def has_expired(self, name: ServiceName) -> bool:
-        """Return True if a program's fault has lasted for ``GRACE_NS``."""
+    def has_expired(self, name: ServiceName, grace_ns: int = GRACE_NS) -> bool:
+        """Return True if a program's fault has lasted for its grace."""
         started_ns = self.started_ns.get(name)
-        return started_ns is not None and self._node.clock() - started_ns >= GRACE_NS
+        return started_ns is not None and self._node.clock() - started_ns >= grace_ns
 
 
 class ProgramStates:
@@ -211,8 +280,9 @@ class ProgramStates:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._grace = _GraceTimers(node)
-        # The programs whose state was a problem when `judge` last saw them.
-        self._faulty: dict[ServiceName, ProgramHealth] = {}
+        self._missed_runs = MissedRuns(node)
+        # The explanation of each problem that a program had when `judge` last saw it.
+        self._faulty: dict[ServiceName, dict[_Label, str]] = {}
 
     def attach(self) -> None:
         self._node.observers.on_applied.append(self._judge_changed)
@@ -220,6 +290,8 @@ class ProgramStates:
 
     def update(self) -> Steps[None]:
         """Judge all programs, and forget those that are no longer declared."""
+        yield from self._missed_runs.update()
+
         table = self._node.catalog.declarations
         for name in {*table.workers, *table.jobs, *self._grace.started_ns, *self._faulty}:
             self.judge(name)
@@ -241,8 +313,9 @@ class ProgramStates:
 
     async def metrics(self, shows: Callable[[str], bool]) -> list[Metric]:
         states = [
-            ({"program": program.name, "kind": program.kind, "state": program.state}, 1.0)
+            ({"program": program.name, "kind": program.kind, "state": state}, 1.0)
             for program in await self.list_states(shows)
+            for state in self._faulty.get(program.name, [program.label])
         ]
         return [metric("waypost_program_state", states)]
 
@@ -259,6 +332,7 @@ class ProgramStates:
             return None
 
         running, ended = split_runs(catalog, name)
+        roles = roles_of(catalog, name, running)
         minimum = None
         if not running and is_paused(catalog, "workers" if kind == "worker" else "jobs", name):
             self._grace.update(name, has_fault=False)
@@ -266,22 +340,60 @@ class ProgramStates:
             state, why = _Verdict("absent", "It is paused, because it has replicas = 0.")
         elif kind == "worker":
             minimum = catalog.declarations.workers[name].min_instances
-            state, why = self._judge_worker(name, minimum, running, ended)
+            if catalog.declarations.workers[name].singleton:
+                state, why = self._judge_singleton(name, minimum, roles, running, ended)
+            else:
+                state, why = self._judge_worker(name, minimum, running, ended)
         else:
             state, why = self._judge_job(name, running, ended)
 
+        faults: dict[_Label, str] = {state: why} if state in _PROBLEMS else {}
+        is_singleton = roles.is_singleton
+        if kind == "job":
+            is_singleton = catalog.declarations.jobs[name].singleton
+            if machines := missed_machines_of(catalog, name):
+                state = state if faults else "overdue"  # Released clients know no further state.
+                faults["missed"] = _why_missed(machines, is_singleton=is_singleton)
+                why = " ".join(faults.values())
+        if faults:
+            self._faulty[name] = faults
+
         count = len(running)
+        running.sort(key=lambda run: run is roles.active)  # The active one is always listed.
         if not with_all_runs:
             running = running[-_LISTED_MAX:]
             ended = ended[-1:]
 
-        runs = [_view(run, is_running=True) for run in running]
+        runs = [_view(run, is_running=True, is_standby=run in roles.standbys) for run in running]
         runs += [_view(run, is_running=False) for run in reversed(ended)]
-        health = ProgramHealth(name, kind, state, why, count, minimum, runs)
+        return ProgramHealth(
+            name, kind, state, why, count, minimum, runs, is_singleton, is_missed="missed" in faults
+        )
 
-        if state in _PROBLEMS:
-            self._faulty[name] = health
-        return health
+    def _judge_singleton(
+        self, name: ServiceName, minimum: int, roles: Roles, running: list[Run], ended: list[Run]
+    ) -> _Verdict:
+        """Judge a singleton worker by its active replica. Standbys prove nothing."""
+        catalog = self._node.catalog
+        now_ms = self._now_ms()
+        is_active = roles.active is not None
+
+        # A deploy stops all replicas before it starts any. It does not end an earlier problem.
+        stored = application_of(catalog, "workers", name)
+        is_replacing = stored is not None and is_deploying(stored, now_ms)
+        is_excused = is_replacing and not self._grace.has_expired(name, _SINGLETON_GRACE_NS)
+        self._grace.update(name, has_fault=minimum > 0 and not is_active and not is_excused)
+
+        if loop := worker_loops(catalog, name, now_ms):
+            has_recovered = is_active and now_ms - loop[-1].since_ms >= _RECOVERED_MS
+            return _judge_singleton_loop(loop[-1], has_recovered=has_recovered)
+        if self._grace.has_expired(name, _SINGLETON_GRACE_NS):
+            if running:
+                return _judge_inactive_singleton(roles)
+            return _judge_worker_below_minimum(0, minimum, ended)
+
+        verdict = _judge_normal_worker(running, ended, now_ms)
+        return _Verdict("absent") if verdict.state == "running" and not is_active else verdict
 
     def _judge_worker(
         self, name: ServiceName, minimum: int, running: list[Run], ended: list[Run]
@@ -311,18 +423,18 @@ class ProgramStates:
         if self._node.is_cut_off or not self._faulty:
             return
 
-        for state, template in _PROBLEMS.items():
-            names = [name for name, health in self._faulty.items() if health.state == state]
-            yield from self._problems_of(template, sorted(filter(shows, names)))
+        for state in _PROBLEMS:
+            names = [name for name, faults in self._faulty.items() if state in faults]
+            yield from self._problems_of(state, sorted(filter(shows, names)))
 
-    def _problems_of(self, template: _ProblemTemplate, names: list[str]) -> Iterator[NodeProblem]:
+    def _problems_of(self, state: _Label, names: list[str]) -> Iterator[NodeProblem]:
         """Yield a problem for each of the first few programs, and one for all the others."""
-        kind, severity, message = template
+        kind, severity, message = _PROBLEMS[state]
         plural = "jobs" if kind.startswith("Job") else "workers"
         command = f"waypost list {plural} --namespace /"
 
         for name in names[:NAMES_MAX]:
-            text = f"{message.format(name)} {self._faulty[name].why}".strip()
+            text = f"{message.format(name)} {self._faulty[name][state]}".strip()
             yield NodeProblem(kind, severity, text, subject=name, command=command, scope="clients")
 
         others = names[NAMES_MAX:]
@@ -336,12 +448,12 @@ def _may_reconnect(ended: Run) -> bool:
     return bool(ended.session)
 
 
-def _view(run: Run, *, is_running: bool) -> ProgramRun:
+def _view(run: Run, *, is_running: bool, is_standby: bool = False) -> ProgramRun:
     view = ProgramRun(
         run.id, run.host, run.version, "running", run.time_ms, run.exit_code, failure=""
     )
     if is_running:
-        return view
+        return replace(view, is_standby=is_standby)
 
     failure = _failure_of(run)
     if not failure:

@@ -18,7 +18,13 @@ from collections.abc import Iterable
 from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
-from waypost._base.protocol.native.applications import Confirmation, instance_id_of
+from waypost._base.os.terminal import visible
+from waypost._base.protocol.native.applications import (
+    Confirmation,
+    instance_id_of,
+    machine_of_instance,
+)
+from waypost._base.protocol.native.programs import MEMORY_ADVICE, is_memory_failure
 from waypost._base.protocol.native.standing import FailedStart
 from waypost._server.catalog.configuration.runs import CRASH_GAP_MS
 from waypost._server.catalog.rows import Row, unpack
@@ -41,6 +47,8 @@ _LOSSES_MAX: Final = NAMES_MAX
 
 # The number of services whose crashes are retained. No quota bounds removed instances.
 _SERVICES_MAX: Final = 1_000
+
+_FAILURE_CHARS_MAX: Final = 100  # The longest failure that a failed start can put into a message.
 
 
 def clock_text(time_ms: int) -> str:
@@ -73,6 +81,12 @@ class _Streak(NamedTuple):
 
     @property
     def note(self) -> str:
+        if is_memory_failure(self.latest.failure):
+            return (
+                f"Instance {self.latest.instance} on {self.confirmation.machine} "
+                f"{visible(self.latest.failure[:_FAILURE_CHARS_MAX])} before it registered. "
+                f"{MEMORY_ADVICE}"
+            )
         return (
             f"Instance {self.latest.instance} on {self.confirmation.machine} keeps crashing before "
             f"it registers (exit code {self.latest.exit_code})."
@@ -114,9 +128,14 @@ class _FailedStarts:
         """Return the streaks of a service that are long enough to be crash loops."""
         return [each for each in self._current(name).values() if each.repeats >= LOOP_CRASHES]
 
+    def memory_kills(self, name: ServiceName) -> list[_Streak]:
+        """Return the streaks of a service, of any length, that end with a kill at its limit."""
+        streaks = self._current(name).values()
+        return [streak for streak in streaks if is_memory_failure(streak.latest.failure)]
+
     def services(self) -> list[ServiceName]:
-        """Return the services that have a crash loop."""
-        return [name for name in list(self._streaks) if self.loops(name)]
+        """Return the services that have a crash loop, or cannot start within their memory."""
+        return [name for name in list(self._streaks) if self.loops(name) or self.memory_kills(name)]
 
     def _on_applied(self, _: Revision, applied: Applied) -> None:
         # Look at once, because a replica that has registered may leave again before the next look.
@@ -182,6 +201,13 @@ class _Loss(NamedTuple):
     repeats: int  # The number of crashes in a row of this version on this host.
     version: str
     first_crash_ms: int  # The time of the first of the crashes that `repeats` counts.
+
+    @property
+    def memory_note(self) -> str:
+        return (
+            f"{self.label} crashed at {clock_text(self.time_ms)} ({self.why}). {MEMORY_ADVICE} "
+            f"Without another crash, that ends at {clock_text(self.time_ms + _RETAINED_MS)}."
+        )
 
 
 class _Arrivals:
@@ -322,6 +348,24 @@ class Losses:
         replicas = ((record.instance.version, record.since_ms) for record in records)
         return is_replaced(loss.version, loss.first_crash_ms, replicas)
 
+    def _killed_for_memory(self, name: ServiceName) -> list[_Loss]:
+        """Return the recent kills at the memory limit. A restart does not remove their cause."""
+        now_ms = self._node.writes.cluster_ms(self._node.clock())
+        return [
+            loss
+            for loss in self._recent(name, now_ms)
+            if is_memory_failure(loss.why) and not self._has_newer_version_taken_over(name, loss)
+        ]
+
+    def memory_kills(self, name: ServiceName) -> dict[str, str]:
+        """Return a note for each machine on which the memory limit has lately killed a replica."""
+        notes = dict[str, str]()
+        for loss in self._killed_for_memory(name):
+            notes[machine_of_instance(loss.id, loss.version)] = loss.memory_note
+        for streak in self.failed_starts.memory_kills(name):
+            notes[streak.confirmation.machine] = streak.note
+        return notes
+
     def notes(self, name: ServiceName) -> dict[InstanceId, str]:
         """Return a sentence for each instance that keeps crashing, or has not been replaced."""
         now_ms = self._node.writes.cluster_ms(self._node.clock())
@@ -332,11 +376,16 @@ class Losses:
             if is_missing and loss.repeats < LOOP_CRASHES:
                 notes[loss.id] = f"{loss.label} was lost ({loss.why})."
 
+        for loss in self._killed_for_memory(name):
+            notes[loss.id] = loss.memory_note
+
         for loss in self.loops(name):
             notes[loss.id] = (
                 f"{loss.label} keeps crashing ({loss.why}), last at {clock_text(loss.time_ms)}. "
                 f"Without another crash, that ends at {clock_text(loss.time_ms + _RETAINED_MS)}."
             )
-        for streak in self.failed_starts.loops(name):
+            if is_memory_failure(loss.why):
+                notes[loss.id] += f" {MEMORY_ADVICE}"
+        for streak in self.failed_starts.loops(name) + self.failed_starts.memory_kills(name):
             notes[streak.latest.instance] = streak.note
         return notes

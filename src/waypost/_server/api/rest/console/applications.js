@@ -3,7 +3,7 @@
 import { get, link, namespace, session } from "./api.js";
 import { h } from "./dom.js";
 import { badge, card, paged, table } from "./parts.js";
-import { durationText, stateWord, t } from "./words.js";
+import { durationText, stateWord, t, withOriginal } from "./words.js";
 
 const TONES = {
   healthy: "good",
@@ -49,20 +49,27 @@ function applicationCard({ name, is_deploying: isDeploying, is_unfinished: isUnf
   const none = t("It has no deployed programs.", "没有已部署的程序。");
   const unfinished = t("(only a part of the latest release runs)", "（最新发布只有一部分在运行）");
   const title = [name, " ", isDeploying && badge("deploying"), isUnfinished && unfinished];
-  return card(title, table(headings, page.map(row), none), pager);
+  return card(title, table(headings, page.map(row), none), page.filter((each) => each.why).map(memoryNote), pager);
 }
 
-function row({ machine, program, state, label, version, wanted, replicas, age_ms: ageMs, folder, build }) {
+function memoryNote({ machine, program, why }) {
+  return h("p", withOriginal(t(`${program} on ${machine}:`, `${machine} 上的 ${program} 因超出内存限制而被终止：`), why));
+}
+
+function row(placement) {
+  const { machine, program, kind, state, label, version, wanted, replicas, age_ms: ageMs, folder, build } = placement;
+  const role = placement.is_singleton && kind === "worker" && (placement.is_standby ? "standby" : "active");
+  const tone = label === "standby" ? "soft" : (TONES[state] ?? "soft");
   const groupText = (group) => {
     const otherVersion = group.version === version ? "" : ` (${group.version})`;
-    return `${group.count} ${wordOf(group.state)}${otherVersion}`;
+    return `${group.count} ${wordOf(role || group.state)}${otherVersion}`;
   };
   return [
     machine,
     h("strong", program),
     wanted ? `${wanted} × ${version}` : version || "–",
     replicas.map(groupText).join(", ") || "–",
-    h(`span.badge.${TONES[state] ?? "soft"}`, wordOf(label)),
+    h(`span.badge.${tone}`, wordOf(label)),
     ageMs === null ? "–" : durationText(ageMs / 1000),
     folder || "–",
     build || "–",

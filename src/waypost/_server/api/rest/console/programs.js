@@ -27,7 +27,7 @@ export function programCard(programs) {
   return programs.length > 0 && card(t("Workers and jobs", "后台进程与任务"), table(headings, page.map(row)), pager);
 }
 
-function row({ name, kind, state, why, running, min_instances: minimum, runs }) {
+function row({ name, kind, state, why, running, min_instances: minimum, runs, is_singleton: isSingleton, is_missed: isMissed }) {
   const isWorker = kind === "worker";
   const ended = runs.find((each) => each.state !== "running");
   const shown = isWorker || !ended ? runs.filter((each) => each.state === "running") : [ended];
@@ -35,12 +35,18 @@ function row({ name, kind, state, why, running, min_instances: minimum, runs }) 
   return [
     h("strong", name),
     isWorker ? t("worker", "后台进程") : t("job", "任务"),
-    h(`span.badge.${TONES[state] ?? "soft"}`, stateText(state, running)),
+    h(`span.badge.${TONES[state] ?? "soft"}`, stateText(isMissed ? "missed" : state, running)),
     running < minimum ? t(`${running}, needs ${minimum}`, `${running}，需要 ${minimum}`) : `${running}`,
     distinct("version"),
-    distinct("host"),
-    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", why || (isWorker && workerNote(shown, ended)))],
+    isWorker && isSingleton ? rolesText(shown) : distinct("host"),
+    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", why || (isWorker && workerNote(shown.filter((each) => !each.is_standby), ended)))],
   ];
+}
+
+/** Lists the hosts of a singleton's replicas, the active one first. */
+function rolesText(replicas) {
+  const sorted = replicas.toSorted((a, b) => a.is_standby - b.is_standby || a.host.localeCompare(b.host));
+  return sorted.map((each) => `${each.host} (${stateWord(each.is_standby ? "standby" : "active")})`).join(", ") || "–";
 }
 
 function stateText(state, running) {
