@@ -58,6 +58,9 @@ class AcceptedVersion(msgspec.Struct, frozen=True, kw_only=True):
     # The machine's name in the ids of the replicas, which a rename does not change.
     machine: _Text = ""
 
+    # It is unset unless it is true, which keeps it out of the other programs' targets.
+    is_singleton: bool | msgspec.UnsetType = msgspec.UNSET
+
     @property
     def runs_once(self) -> bool:
         return self.kind == "job" and not self.is_scheduled
@@ -85,6 +88,7 @@ class ProgramSpec(msgspec.Struct, frozen=True, kw_only=True):
     follows: tuple[str, ...] = ()
 
     volumes: tuple[str, ...] = ()
+    is_singleton: bool = False
 
     @property
     def runs_once(self) -> bool:
@@ -137,6 +141,9 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
 
     # The keys of a job's `env` that may have new values, if its `version` is a variable.
     missed_values: tuple[str, ...] = ()
+
+    # For a singleton whose schedule names no time zone, the machine's zone, such as "UTC+08:00".
+    time_zone: _Text = ""
 
 
 class Inheritance(msgspec.Struct, frozen=True, kw_only=True):
@@ -251,6 +258,22 @@ class OngoingRun(msgspec.Struct, frozen=True):
 
     version: str
     unit: str
+    is_singleton: bool = False  # Whether the process may only be waiting for the lock.
+
+
+class ActiveRun(msgspec.Struct, frozen=True):
+    """The process that holds a singleton's lock."""
+
+    id: str
+    machine: str
+    version: str
+
+
+class Due(msgspec.Struct, frozen=True):
+    """When a machine's timer will elapse. ``Placement`` describes the fields."""
+
+    due_in_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
+    gap_ms: Annotated[int, msgspec.Meta(ge=0)] = 0
 
 
 class Verdict(msgspec.Struct, frozen=True):

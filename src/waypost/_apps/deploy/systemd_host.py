@@ -30,7 +30,7 @@ _NOTICES_MAX: Final = 20
 # The id of systemd's message that Linux has killed a process of a unit for lack of memory.
 _OUT_OF_MEMORY: Final = "fe6faa94e7774663a0da52717891d8ef"
 # How a program ends if Linux kills it, or the command for which its shell waits.
-_KILL_ENDINGS: Final = "was killed by signal 9", "exited with code 137"
+KILL_ENDINGS: Final = "was killed by signal 9", "exited with code 137"
 _LINKS_MAX: Final = 40  # The number of symlinks after which Linux reports a loop.
 
 
@@ -305,7 +305,7 @@ def with_memory_kill(ending: str, invocation: str) -> str:
     matches = "_PID=1", f"MESSAGE_ID={_OUT_OF_MEMORY}", f"INVOCATION_ID={invocation}"
     if not _journalctl("--quiet", "--output=json", "--lines=1", *matches):
         return ending
-    if ending in _KILL_ENDINGS:
+    if ending in KILL_ENDINGS:
         return "ran out of memory"
     return f"{ending} after one of its processes ran out of memory"
 

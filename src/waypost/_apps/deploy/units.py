@@ -36,6 +36,7 @@ _RESTART_S: Final = 2
 _ABORT_S: Final = 3
 
 _STOP_TIMEOUT: Final = re.compile(r"(?<=\nTimeoutStopSec=)\d+")
+_SCHEDULE: Final = re.compile(r"(?<=\nOnCalendar=).*")
 _UNPRIVILEGED_PORT_MIN: Final = 1024
 RESTRICTIONS: Final = (
     "NoNewPrivileges=yes",
@@ -74,6 +75,8 @@ class Mark(msgspec.Struct, frozen=True, omit_defaults=True):
     # The members of `ports` that other programs must not reach at any address of the machine.
     machine_ports: tuple[int, ...] = ()
 
+    is_singleton: bool = False  # Whether the process takes a lock before it starts the program.
+
     @property
     def account(self) -> str:
         return account_of(self.source, self.program)
@@ -100,6 +103,7 @@ class UnitSpec(msgspec.Struct, frozen=True, kw_only=True):
     writable_paths: dict[str, str] = {}
     # The file that a one-time job's unit renames after a success, and its new path.
     success_files: tuple[str, str] | None = None
+    memory_bytes: int | None = None
 
 
 def account_of(source: str, program: str) -> str:
@@ -239,6 +243,9 @@ def _process(spec: UnitSpec) -> list[str]:
     for path, folder in spec.writable_paths.items():
         lines.append(f"BindPaths={folder}:{path}")
 
+    if spec.memory_bytes is not None:  # With swap, a leak would only slow the machine down.
+        lines += f"MemoryMax={spec.memory_bytes}", "MemorySwapMax=0"
+
     # By default, systemd stops the whole unit if Linux kills one process for lack of memory. A
     # server such as gunicorn or PostgreSQL replaces that process by itself.
     lines.append("OOMPolicy=continue")
@@ -279,6 +286,11 @@ def timer_text(mark: Mark, schedule: str) -> str:
     """Return a timer. It also starts a run that the machine has missed while it was off."""
     timer = [f"OnCalendar={schedule}", "AccuracySec=1s", "Persistent=yes"]
     return _text(mark, [f"PartOf={mark.account}.target"], "[Timer]", timer)
+
+
+def schedule_in(text: str) -> str:
+    """Return the schedule in the text of a timer, or "" if it has none."""
+    return "".join(_SCHEDULE.findall(text)[:1])
 
 
 def target_text(source: str, program: str, accepted: AcceptedVersion, namespace: str = "") -> str:

@@ -8,6 +8,7 @@ import errno
 import re
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
@@ -20,8 +21,15 @@ import pytest
 from tests.unit.apps.deploy.host import Host
 from waypost._apps.deploy import systemctl, systemd_host
 from waypost._apps.deploy.connection import Lost
-from waypost._apps.deploy.messages import Outcome, Verdict
-from waypost._apps.deploy.on_machine import accepted_programs, installation, locks, machine, survey
+from waypost._apps.deploy.messages import ActiveRun, Outcome, Verdict
+from waypost._apps.deploy.on_machine import (
+    accepted_programs,
+    installation,
+    locks,
+    machine,
+    survey,
+    timers,
+)
 from waypost._apps.deploy.on_machine.machine import Machine
 from waypost._apps.deploy.planning.context import Clock
 from waypost._apps.deploy.planning.coordinator import Deploy
@@ -41,6 +49,14 @@ from waypost.errors import Rejected, Unauthenticated, Unavailable
 
 CANARY_STEP_S = 6.0
 """The duration of each of the two steps of a canary."""
+
+
+def _daily_times(schedule: str, after_s: float, count: int) -> list[int]:
+    """Stand in for systemd with a schedule such as "03:00". Any other one never elapses."""
+    if not re.fullmatch(r"\d\d:00", schedule):
+        return []
+    first_s = int(after_s + (int(schedule[:2]) * 3600 - after_s) % 86400)
+    return list(range(first_s, first_s + count * 86400, 86400))
 
 
 class _Killed(BaseException):
@@ -87,6 +103,9 @@ class Registry:
         """The split of each service that has one."""
         self.tokens = dict[tuple[str, str], str]()
         self.record: ApplicationRecord | None = None
+        self.holders = dict[str, ActiveRun]()
+        """The process that has each singleton's lock."""
+        self.grants_locks = True
         self._issued = 0
 
     async def check(self, rejected: dict[str, list[str]], without_mtls: list[str]) -> list[str]:
@@ -166,6 +185,21 @@ class Registry:
         if "canary" in modes:
             return self._canary_verdict(f"start {name} {label} ")
         return Verdict("accepted", "It is up.", loopback="127.0.0.1" if "loopback" in modes else "")
+
+    async def active_run(self, service: str) -> ActiveRun | None:
+        self.pass_locks()
+        return self.holders.get(service)
+
+    def pass_locks(self) -> None:
+        """Free the locks of the processes that have ended, and give each to the next in line."""
+        contenders = [pair for host in self._fleet.hosts.values() for pair in host.contenders]
+        self.holders = {
+            name: run for name, run in self.holders.items() if (name, run) in contenders
+        }
+        for name, run in contenders:
+            if self.grants_locks and name not in self.holders:
+                self.holders[name] = run
+                self._fleet.hosts[run.machine].activate(run)
 
     async def calls(self, name: str) -> RecentCalls | None:
         return self.traffic(name)
@@ -423,11 +457,13 @@ class Fleet:
 
         for host in self.hosts.values():
             host.advance()
+        self.registry.pass_locks()
         self.on_sleep()
 
     def record(self, event: str) -> None:
         self.events.append(event)
         self.times_s[event] = self.now_s
+        self.registry.pass_locks()
 
         running = self.m1.running + self.m2.running
         assert sum(title.startswith("db ") for title in running) <= 1, self.events
@@ -478,6 +514,8 @@ class Fleet:
         require_readable = survey._require_readable
         clock = SimpleNamespace(
             monotonic=lambda: self.now_s,
+            time=lambda: self.now_s,
+            gmtime=time.gmtime,
             time_ns=lambda: round(self.now_s * 1e9),
             strftime=lambda _: "noon",
             sleep=self.sleep,
@@ -511,6 +549,7 @@ class Fleet:
             installation: {"exact_version": lambda: self.build},
             accepted_programs: {"exact_version": lambda: self.build},
             locks: {"time": clock},
+            timers: {"time": clock, "next_times": _daily_times},
             systemctl: {"time": clock},
             machine_tokens: {
                 "deploy_rights": self.registry.deploy_rights,

@@ -7,6 +7,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from waypost._apps.deploy.messages import ActiveRun
+
 if TYPE_CHECKING:
     from tests.unit.apps.deploy.fleet import Fleet
 
@@ -18,6 +20,7 @@ LATE_S = 9.0
 _ENDINGS = {
     "crash": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=3"),
     "code 64": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=64"),
+    "code 76": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=76"),
     "code 124": ("failed", "Result=exit-code\nExecMainCode=1\nExecMainStatus=124"),
     "oom": ("failed", "Result=oom-kill\nExecMainCode=2\nExecMainStatus=9"),
     "signal": ("failed", "Result=signal\nExecMainCode=2\nExecMainStatus=9"),
@@ -102,6 +105,28 @@ class Host:
         units = [unit for unit, state in self.states.items() if state == "active"]
         services = [unit for unit in units if unit.endswith(".service") and not self._is_job(unit)]
         return tuple(sorted({title_of(unit).split()[0] for unit in services}))
+
+    @property
+    def contenders(self) -> list[tuple[str, ActiveRun]]:
+        """The processes that hold a singleton's lock or wait for it, each with its program."""
+        contenders = list[tuple[str, ActiveRun]]()
+        for unit, state in self.states.items():
+            if state in ("active", "activating", "deactivating") and self.is_singleton(unit):
+                version = unit.partition("@")[2].rpartition("-")[0]
+                run = ActiveRun(f"{unit} {self._started_s[unit]}", self.name, version)
+                contenders.append((title_of(unit).split()[0], run))
+        return contenders
+
+    def is_singleton(self, unit: str) -> bool:
+        return unit.endswith(".service") and '"is_singleton":true' in self.loaded.get(unit, "")
+
+    def activate(self, run: ActiveRun) -> None:
+        """Start a singleton worker's program, now that its process has the lock."""
+        unit = run.id.split()[0]
+        if not self._is_job(unit):
+            self._behave(unit)
+            self.fleet.record(f"activate {title_of(unit)} {self.name}")
+            self._start_rivals_if_failed(unit)
 
     @property
     def booted(self) -> list[str]:
@@ -260,8 +285,10 @@ class Host:
         if unit.endswith(".service"):
             self._execute(unit)
         self.fleet.record(f"start {title_of(unit)} {self.name}")
+        self._start_rivals_if_failed(unit)
 
-        if self.states[unit] == "failed":
+    def _start_rivals_if_failed(self, unit: str) -> None:
+        if self.states.get(unit) == "failed":
             for rival in self.setting(unit, "OnFailure"):
                 self.start(rival)
 
@@ -301,7 +328,10 @@ class Host:
         files.append(self.setting(unit, "LoadCredential")[0].partition(":")[2])
         assert all(Path(file).exists() for file in files)
         self.on_start(self, unit)
+        if self._is_job(unit) or not self.is_singleton(unit):  # A standby runs nothing.
+            self._behave(unit)
 
+    def _behave(self, unit: str) -> None:
         mode = self.mode(unit)
         if mode in _ENDINGS:
             self.states[unit] = _ENDINGS[mode][0]

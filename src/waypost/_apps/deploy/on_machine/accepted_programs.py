@@ -14,8 +14,15 @@ from msgspec.structs import replace
 
 from waypost._apps.deploy import systemd_host as host
 from waypost._apps.deploy import units
-from waypost._apps.deploy.messages import BOOT_S, STEADY_S, AcceptedVersion, OngoingRun, job_key_of
-from waypost._apps.deploy.on_machine import mounts, reread_values
+from waypost._apps.deploy.messages import (
+    BOOT_S,
+    STEADY_S,
+    AcceptedVersion,
+    Due,
+    OngoingRun,
+    job_key_of,
+)
+from waypost._apps.deploy.on_machine import mounts, reread_values, timers
 from waypost._apps.deploy.on_machine.locks import machine_lock
 from waypost._apps.deploy.on_machine.replica_settings import ReplicaSettings
 from waypost._apps.deploy.on_machine.survey import ReleaseFolder
@@ -171,7 +178,18 @@ class AcceptedPrograms:
         marks = self._files.marks()
         jobs = [unit for unit, mark in marks.items() if mark.program == name and mark.runs_to_end]
         running = [unit for unit, state in states_of(jobs).items() if state.is_activating]
-        return [OngoingRun(marks[unit].version, unit) for unit in running]
+        return [OngoingRun(marks[unit].version, unit, marks[unit].is_singleton) for unit in running]
+
+    def due(self, name: str) -> Due:
+        """Return when the accepted version of a scheduled job should run next."""
+        accepted = self._files.accepted()[name]
+        if accepted.build != exact_version():  # Its runs may not report the following times.
+            return Due()
+
+        for timer in self._files.booted_units(name, accepted):
+            with suppress(FileNotFoundError):
+                return timers.due(units.schedule_in((self._files.directory / timer).read_text()))
+        return Due()
 
     # Changing
 

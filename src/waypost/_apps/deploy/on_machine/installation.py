@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from waypost._apps.deploy import restarts, units
@@ -31,7 +32,15 @@ from waypost._apps.deploy.messages import (
     Trial,
     is_key_of_version,
 )
-from waypost._apps.deploy.on_machine import env_files, migration, neighbors, reread_values, survey
+from waypost._apps.deploy.on_machine import (
+    env_files,
+    memory_limits,
+    migration,
+    neighbors,
+    reread_values,
+    survey,
+    timers,
+)
 from waypost._apps.deploy.on_machine.accepted_programs import AcceptedPrograms
 from waypost._apps.deploy.on_machine.locks import machine_lock
 from waypost._apps.deploy.on_machine.replica_settings import ReplicaSettings
@@ -42,14 +51,16 @@ from waypost._apps.deploy.state import MachineState
 from waypost._apps.deploy.systemctl import UnitState, reload_units, states_of, systemctl
 from waypost._apps.deploy.units import Mark, UnitSpec
 from waypost._apps.file.excerpts import SEARCHED_LINES, excerpt_of
+from waypost._apps.file.local_programs import LocalProgram
 from waypost._base.os.machine_id import machine_id
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.exact_version import exact_version
 from waypost._base.protocol.native.applications import Confirmation, environment_of
-from waypost._base.protocol.native.programs import KILLED_AT_STOP
+from waypost._base.protocol.native.programs import KILLED_AT_STOP, LOST_LOCK
 
 _NAMED_FILES_MAX: Final = 10
 _REFUSAL_CODES: Final = 4, 64, 74, 126, 127  # How 'waypost run' exits after an error of its own
+_LOST_LOCK_CODE: Final = 76
 
 
 class _Candidate(NamedTuple):
@@ -168,12 +179,15 @@ class Installation:
         """Return a program's settings, with the state of its user and its folders here."""
         has_data_folder = self._files.exists(units.data_folder(self._files.account(name)))
         spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
+        program = self._release.programs[name]
+        needs_common_zone = program.is_singleton and timers.is_in_local_time(program.times)
         return replace(
             spec,
             has_user=survey.has_user(self._source, name),
             missing_volumes=self._volumes.missing(name),
             missed_values=self.accepted.missed_values(name),
             changed_file=self._changed_file(name) if spec.is_pinned else "",
+            time_zone=timers.time_zone(self._root) if needs_common_zone else "",
         )
 
     def _changed_file(self, name: str) -> str:
@@ -202,6 +216,8 @@ class Installation:
         env_files.make_private(self._release.path, environment_of(self._source))
         self._create_users()
         self._create_volumes()
+        for warning in memory_limits.warnings(self._release, self._files, self._root):
+            warn(f"{self._machine}: {warning}")
 
         with_data = {name for name, version in self.accepted.versions().items() if version.has_data}
         self._leaving_with_data = with_data.difference(self._release.programs)
@@ -367,12 +383,16 @@ class Installation:
             build=exact_version(),
             job_key=job_key,
             machine=self._machine,
+            is_singleton=spec.is_singleton or UNSET,
         )
 
     def _must_stop_first(self, name: str, before: AcceptedVersion | None) -> bool:
-        """Return True if the old and the new version would share data or a port."""
+        """Return True if the old and the new version share data or a port, or must be single."""
+        program = self._release.programs[name]
         had_data = before is not None and before.has_data
-        return had_data or stops_first(self._release.programs[name])
+        was_singleton = before is not None and bool(before.is_singleton)
+        is_single = program.kind == "worker" and (was_singleton or program.is_singleton)
+        return had_data or is_single or stops_first(program)
 
     def _extend_stop_timeout(self, name: str, old_units: Collection[str]) -> None:
         """Give the old version the new one's time to stop, if that is longer."""
@@ -460,8 +480,7 @@ class Installation:
         states = {unit: all_states[unit] for unit in candidate.units}
         for unit, state in states.items():
             if state.has_ended and unit not in self.state.successes:
-                program = self._release.programs[name]
-                ending = program.timeout_ending(state.exit_code, state.uptime_s) or state.ending
+                ending = _ending_of(self._release.programs[name], state)
                 return Trial("failed", ending, _refusal_of(unit, state))
 
         if candidate.described.kind == "job":
@@ -521,8 +540,14 @@ class Installation:
     # Stopping and removing a program
 
     def suspend(self, name: str) -> None:
-        """Begin to stop a program that moves to another machine. Its units stay accepted."""
-        self._begin_stop(self._files.booted_units(name, self.accepted.versions()[name]))
+        """Begin to stop a program before it starts on another machine. Its units stay accepted."""
+        old_units = self._files.booted_units(name, self.accepted.versions()[name])
+        if name in self._release.programs:
+            self._extend_stop_timeout(name, old_units)
+            if self._needs_reload:
+                reload_units()
+                self._needs_reload = False
+        self._begin_stop(old_units)
 
     def resume(self, names: Collection[str]) -> None:
         """Confirm and start accepted programs that this deploy or an earlier one has stopped."""
@@ -752,6 +777,14 @@ def _reminders(text: str) -> Generator[None]:
         yield
     finally:
         has_ended.set()
+
+
+def _ending_of(program: LocalProgram, state: UnitState) -> str:
+    """Describe the end of a trial, with the key of the program's table that has caused it."""
+    if program.is_singleton and state.exit_code == _LOST_LOCK_CODE:
+        return LOST_LOCK
+    timeout = program.timeout_ending(state.exit_code, state.uptime_s)
+    return timeout or memory_limits.with_limit(state.ending, program)
 
 
 def _refusal_of(unit: str, state: UnitState) -> str:

@@ -27,7 +27,9 @@ from msgspec.structs import replace
 from waypost._apps.deploy import needrestart, systemd_host
 from waypost._apps.deploy.messages import (
     AcceptedVersion,
+    ActiveRun,
     Beginning,
+    Due,
     OngoingRun,
     Outcome,
     Survey,
@@ -252,6 +254,9 @@ class Machine:
     def ongoing_runs(self, name: str) -> list[OngoingRun]:
         return self._installation.accepted.ongoing_runs(name)
 
+    def due(self, name: str) -> Due:
+        return self._installation.accepted.due(name)
+
     def folders(self) -> list[str]:
         """Return the release folders that are still in use, so that the user must keep them."""
         accepted = self._installation.accepted
@@ -344,6 +349,9 @@ class Machine:
 
     def verdict(self, name: str, version: str, ids: list[str]) -> Verdict:
         return asyncio.run(self._registry.verdict(name, version, ids))
+
+    def active_run(self, service: str) -> ActiveRun | None:
+        return asyncio.run(self._registry.active_run(service))
 
     def calls(self, name: str) -> RecentCalls | None:
         return asyncio.run(self._registry.calls(name))

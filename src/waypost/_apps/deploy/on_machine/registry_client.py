@@ -23,7 +23,7 @@ from typing import Final, Literal
 from msgspec.structs import replace
 
 from waypost._apps.deploy.enforcement import CONFIRM_S, confirmed, report_confirmation
-from waypost._apps.deploy.messages import Outcome, Verdict
+from waypost._apps.deploy.messages import ActiveRun, Outcome, Verdict
 from waypost._apps.deploy.on_machine import rollouts, stages
 from waypost._apps.deploy.on_machine.stages import Entries
 from waypost._apps.deploy.on_machine.survey import ReleaseFolder
@@ -44,6 +44,7 @@ from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest, ConfigurationResult
 from waypost._base.protocol.native.declarations import NAMED_KINDS, DeclaredService
 from waypost._base.protocol.native.diagnostics import RecentCalls
+from waypost._base.protocol.native.programs import holder_name, singleton_key
 from waypost._base.protocol.routing.readiness import ReadyRequest
 from waypost._client.admin import (
     read_application,
@@ -249,6 +250,26 @@ class DeployRegistry:
         except Unavailable as error:
             return Verdict("unknown", f"The registry is unavailable. {error.message}")
 
+    async def active_run(self, service: str) -> ActiveRun | None:
+        """Return the run that holds a singleton's lock, or None if none is known to hold it.
+
+        ``service`` is a full name, because the file may no longer have the program.
+        """
+        namespace, _, name = service.rpartition("/")
+        with suppress(Unavailable, UnknownService):
+            async with connect(self._server, namespace=namespace, cache_dir=None) as registry:
+                programs = await core_of(registry).programs(service)
+                # Until the file is applied, the registry may not know the program as a singleton,
+                # and would mark no run as a standby.
+                keys = await core_of(registry).list_keys(singleton_key(name))
+
+            holders = [key.holder.name for key in keys if key.holder]
+            for run in (run for program in programs for run in program.runs):
+                holds_lock = any(each.startswith(holder_name("", run.id)) for each in holders)
+                if holds_lock and run.state == "running":
+                    return ActiveRun(run.id, run.host, run.version)
+        return None
+
     async def calls(self, name: str) -> RecentCalls | None:
         """Return a service's latest calls, or None if the node is unavailable."""
         try:
@@ -308,7 +329,7 @@ class DeployRegistry:
     async def restore(self, kept: Collection[str]) -> None:
         """Undo ``prepare``, except for the ``kept`` programs, which are already new."""
         programs = self._identities_of(kept)
-        entries = stages.with_programs(self._stored_entries, self._file_entries, programs)
+        entries = stages.after_failure(self._stored_entries, self._file_entries, programs)
         await self._apply_with_retries(entries)
 
     async def finish(self, job_versions: Mapping[str, Sequence[str]]) -> Outcome:

@@ -145,6 +145,7 @@ class ReplicaSettings:
             runs_to_end=program.kind == "job",
             job_key=described.job_key,
             namespace=self._release.namespace,
+            is_singleton=program.is_singleton,
         )
         return UnitSpec(
             mark=mark,
@@ -161,6 +162,7 @@ class ReplicaSettings:
             volume_user=volume_user,
             writable_paths=self._volumes.mounts_of(name, unit, folder),
             success_files=self._state.successes.files_of(unit) if described.runs_once else None,
+            memory_bytes=program.memory_bytes,
         )
 
     def _awaited_services(self, job: LocalProgram) -> list[str]:

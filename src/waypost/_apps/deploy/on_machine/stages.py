@@ -20,6 +20,7 @@ from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.native.applications import identity_of
 from waypost._base.protocol.native.declarations import (
     NAMED_KINDS,
+    DeclaredJob,
     DeclaredService,
     DeclaredWorker,
     Entry,
@@ -40,6 +41,7 @@ def before_release(
     entries = with_programs(stored, file, programs)
     _prepare_new_programs(entries, stored, file, programs.values(), canaries)
     _allow_removed_programs_to_stop(entries, stored, file)
+    _allow_change_of_singletons(entries, file)
     return entries
 
 
@@ -75,6 +77,16 @@ def _allow_removed_programs_to_stop(entries: Entries, stored: Entries, file: Ent
             entries[kind, name] = replace(old, min_instances=0)
 
 
+def _allow_change_of_singletons(entries: Entries, file: Entries) -> None:
+    """Expect of a program that gains or loses ``singleton`` only what both versions do."""
+    for key, new in file.items():
+        old = entries.get(key)
+        if isinstance(old, DeclaredWorker) and isinstance(new, DeclaredWorker):
+            entries[key] = replace(old, singleton=old.singleton and new.singleton)
+        elif isinstance(old, DeclaredJob) and isinstance(new, DeclaredJob):
+            entries[key] = replace(old, singleton=old.singleton or new.singleton)
+
+
 def with_programs(stored: Entries, file: Entries, programs: Mapping[str, str]) -> Entries:
     """Return the stored entries, plus the declarations and grants that ``programs`` lack."""
     entries = dict(stored)
@@ -84,6 +96,15 @@ def with_programs(stored: Entries, file: Entries, programs: Mapping[str, str]) -
         elif kind == "identities" and name in programs:
             entries[kind, name] = _with_old_grants(stored.get((kind, name)), entry)
     return unenforced(entries)
+
+
+def after_failure(stored: Entries, file: Entries, programs: Mapping[str, str]) -> Entries:
+    """Return the entries for a failed deploy, which has replaced only ``programs``."""
+    entries = with_programs(stored, file, programs)
+    for (kind, name), new in file.items():
+        if name in programs.values() and isinstance(new, DeclaredWorker | DeclaredJob):
+            entries[kind, name] = replace(entries[kind, name], singleton=new.singleton)
+    return entries
 
 
 def with_old_access(stored: Entries, file: Entries) -> Entries:

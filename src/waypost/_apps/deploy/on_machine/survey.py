@@ -266,6 +266,7 @@ def _spec_of(
         is_scheduled=bool(program.schedule),
         prerequisites=tuple(sorted(prerequisites)),
         volumes=program.table.volumes,
+        is_singleton=program.is_singleton,
     )
 
 

@@ -374,14 +374,15 @@ class Deploy:
             self._fleet.lead.cancel(step.name, version)
 
     def _resume(self, step: Step) -> None:
-        """Run a program with data on its old machines again, unless it has left them."""
+        """Run a program again where the record has forbidden it, unless it has left there."""
         has_removal_begun = step.name in self._releaser.removed
         if has_removal_begun:
             return
 
         for machine in step.leaving:  # The machines from which the step would remove the program.
             was_stopped_by_earlier_deploy = machine in step.superseded
-            if step.old[machine].has_data and not was_stopped_by_earlier_deploy:
+            may_be_forbidden = step.old[machine].has_data or step.changes_singleton
+            if may_be_forbidden and not was_stopped_by_earlier_deploy:
                 self._fleet.machines[machine].resume([step.name])
                 self._writer.place_again(step, machine)
 

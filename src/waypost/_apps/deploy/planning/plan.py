@@ -12,7 +12,13 @@ from waypost._apps.deploy.messages import (
     job_key_of,
     namespace_change,
 )
-from waypost._apps.deploy.planning import data_checks, job_rounds, lost_machines, versioning
+from waypost._apps.deploy.planning import (
+    data_checks,
+    job_rounds,
+    lost_machines,
+    singletons,
+    versioning,
+)
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.options import DeployOptions
 from waypost._apps.deploy.planning.record import (
@@ -81,6 +87,8 @@ def make_plan(fleet: Fleet, record: ApplicationRecord, options: DeployOptions) -
         problems = {name: _data_problems(step, fleet, record) for name, step in steps.items()}
         data_checks.require_consent(problems, options.leaves_data)
         planner.warnings += data_checks.volume_warnings(fleet, record)
+    singletons.check_time_zones(steps.values(), fleet)
+    planner.warnings += singletons.quorum_warnings(steps.values(), fleet)
     planner.warnings += _pause_warnings(steps)
     planner.warnings += _stale_code_warnings(steps.values(), fleet)
     planner.warnings += [f"{name} is skipped, because {why}." for name, why in skipped.items()]
@@ -204,6 +212,8 @@ class _Planner:
         )
         step = versioning.with_restart_numbers(step, self.record, is_restarted=is_restarted)
         step = self._with_batches(step)
+        if step.kind == "worker" and (step.is_singleton or step.was_singleton):
+            step = singletons.with_batches(step)
         if is_restarted:
             self._warn_about_restart(step)
         return step
@@ -322,9 +332,8 @@ class _Planner:
                 f"{step.name} has changed since it was deployed, so it is released as usual."
             )
         if step.stops_first:
-            self.warnings.append(
-                f"{step.name} has data or a fixed port, so it stops before it starts again."
-            )
+            cause = "is a singleton" if step.is_singleton else "has data or a fixed port"
+            self.warnings.append(f"{step.name} {cause}, so it stops before it starts again.")
 
     def _with_batches(self, step: Step) -> Step:
         """Choose the machines on which a service, a worker or a scheduled job changes.

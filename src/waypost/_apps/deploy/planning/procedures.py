@@ -14,7 +14,16 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
-from waypost._apps.deploy.messages import BOOT_S, NOT_SERVING, STEADY_S, Trial, Verdict
+from waypost._apps.deploy.messages import (
+    BOOT_S,
+    NOT_SERVING,
+    STEADY_S,
+    ActiveRun,
+    OngoingRun,
+    Trial,
+    Verdict,
+)
+from waypost._apps.deploy.planning import singletons
 from waypost._apps.deploy.planning.call_checks import CallChecks
 from waypost._apps.deploy.planning.context import DeployContext
 from waypost._apps.deploy.planning.plan import listed
@@ -41,6 +50,8 @@ _POLL_S: Final = 0.5
 
 # A service's step, with the verdict on each of its batches.
 type _Passed = tuple[Step, Sequence[Verdict]]
+# A job's process, with its machine.
+type _Process = tuple[str, OngoingRun]
 
 
 class Releaser:
@@ -48,7 +59,7 @@ class Releaser:
 
     Attributes:
         done: The steps whose new version at least one machine has accepted.
-        suspended: The programs that were stopped on the machines that they leave.
+        suspended: The programs that were stopped before their new version could start.
         removed: The programs whose removal from those machines has begun.
         restarts: The programs whose installed version this deploy has started again. Each name maps
             to the reasons, as sentences for the report.
@@ -82,7 +93,9 @@ class Releaser:
 
     def perform(self, step: Step) -> Waiting[None]:
         """Bring a program into the state that the file describes, or raise ``Failed``."""
-        if step.is_removed:
+        if step.kind == "worker" and (step.is_singleton or step.was_singleton):
+            yield from self._release_singleton(step)
+        elif step.is_removed:
             self._remove_from_old_machines(step)
             if step.kind == "job" and self._context.options.intent == "removal":
                 yield from self.await_runs(step.name)
@@ -140,14 +153,36 @@ class Releaser:
 
     def await_runs(self, name: str) -> Waiting[None]:
         """Return once a job runs nowhere, so that a removal can stop its callees."""
-        for host_name, machine in self._fleet.machines.items():
-            while runs := machine.ongoing_runs(name):
-                text = (
-                    f"Waiting for its run to end on {host_name}. To stop it, run "
-                    f"'systemctl stop {runs[0].unit}' there."
-                )
-                self._progress.show(f"{name} {runs[0].version}", text, "running")
-                yield None
+        service = next((step.service for step in self._plan.steps if step.name == name), name)
+        while processes := self._processes_of(name, self._fleet.machines):
+            # A process that waits for the lock ends by itself, soon after the run.
+            machine, run = (self._without_waiting(service, processes) or processes)[0]
+            text = (
+                f"Waiting for its run to end on {machine}. To stop it, run "
+                f"'systemctl stop {run.unit}' there."
+            )
+            self._progress.show(f"{name} {run.version}", text, "running")
+            yield None
+
+    def _processes_of(self, name: str, machines: Iterable[str]) -> list[_Process]:
+        return [
+            (machine, run)
+            for machine in machines
+            for run in self._fleet.machines[machine].ongoing_runs(name)
+        ]
+
+    def _without_waiting(self, service: str, processes: list[_Process]) -> list[_Process]:
+        """Drop those of a job's processes that only wait for a singleton's lock."""
+        if not any(run.is_singleton for _, run in processes):
+            return processes
+
+        active = self._fleet.lead.active_run(service)
+        holder = active and (active.machine, active.version)
+        return [
+            (machine, run)
+            for machine, run in processes
+            if not run.is_singleton or (machine, run.version) == holder
+        ]
 
     def _still_running(self, names: Collection[str]) -> list[str]:
         """Return the absent machines that still run any of some programs."""
@@ -159,7 +194,7 @@ class Releaser:
         stopping = sorted(absent & alive.keys())
         return [machine for machine in stopping if not set(names).isdisjoint(alive[machine])]
 
-    # The four kinds of program
+    # The kinds of program
 
     def _release_service(self, step: Step) -> Waiting[None]:
         """Start the new version beside the old one, and let the registry judge it."""
@@ -259,8 +294,53 @@ class Releaser:
             report_step(self._reporter, step, result, why)
         yield from self._check_unchanged(step)
 
+    def _release_singleton(self, step: Step) -> Waiting[None]:
+        """Release a worker that is or was a singleton: stop it everywhere, and then start it."""
+        stopped = singletons.machines_to_stop(step)
+        yield from self._stop_singleton(step, stopped)
+
+        why = ""
+        if step.starts_replicas:
+            first, *later = step.batches
+            why = yield from self._try_singleton(step, first)
+            self._remove_from_old_machines(step)
+            for machine in first:
+                self._accept([step], machine)
+
+            for batch in later:  # These replicas are standbys, so they have nothing to prove.
+                yield from self._start(step, batch)
+                while "waiting" in self._trial_states(step, batch):
+                    yield None
+                for machine in batch:
+                    self._accept([step], machine)
+        else:
+            self._remove_from_old_machines(step)
+
+        for machine in step.unchanged:
+            self._resume_if_superseded(step, machine)
+            if machine in stopped:
+                self._fleet.machines[machine].resume([step.name])
+
+        if why:
+            result = "restarted" if step.is_restart else "running, not measured"
+            report_step(self._reporter, step, result, why)
+        yield from self._check_unchanged(step)
+
+    def _try_singleton(self, step: Step, batch: Sequence[str]) -> Waiting[str]:
+        """Start the new version, and return how it has proved itself, or raise ``Failed``."""
+        yield from self._start(step, batch)
+        if step.is_singleton:
+            active = yield from self._await_active(step, batch)
+            return f"It has been active on {active.machine} for {STEADY_S:g} s."
+
+        yield from self._await_uptime(step, batch)
+        return f"It has stayed up for {STEADY_S:g} s."
+
     def _release_scheduled_job(self, step: Step) -> Waiting[None]:
         """Replace the timers. No run takes place, so nothing can be judged."""
+        if step.changes_singleton:  # No lock keeps an old and a new timer from running one time.
+            replaced = [machine for machine in step.old if machine not in step.unchanged]
+            yield from self._suspend(step, replaced)
         yield from self._stop_on_old_machines(step)
 
         for batch in step.batches:
@@ -293,9 +373,9 @@ class Releaser:
 
     def _report_ongoing_runs(self, step: Step) -> None:
         """Name the runs of a job that the deploy neither waits for nor interrupts."""
-        for machine in sorted({*step.old, *step.versions}):
-            for run in self._fleet.machines[machine].ongoing_runs(step.name):
-                self._reporter.warning(describe_run(step, machine, run))
+        processes = self._processes_of(step.name, sorted({*step.old, *step.versions}))
+        for machine, run in self._without_waiting(step.service, processes):
+            self._reporter.warning(describe_run(step, machine, run))
 
     # Changing the machines
 
@@ -368,18 +448,37 @@ class Releaser:
 
     def _stop_on_old_machines(self, step: Step) -> Waiting[None]:
         """Stop a program that must not run beside its successor on another machine."""
-        for machine in step.leaving:
-            self.suspended.add(step.name)
-            self._fleet.machines[machine].suspend(step.name)
-        yield from self._await_drain(step.name, step.leaving)
+        yield from self._suspend(step, step.leaving)
 
         if step.has_data:
             # Forbid it there in the record too, so that it stays stopped even after a boot.
             self._writer.retire_old_machines(step)
             yield from self._stop_on_absent_machines(step)
 
+    def _stop_singleton(self, step: Step, machines: Sequence[str]) -> Waiting[None]:
+        """Stop a singleton's old replicas, and the active one last, so that none takes over."""
+        if step.starts_replicas:
+            self._writer.retire_absent_machines(step)
+            yield from self._stop_on_absent_machines(step)
+
+        active = self._fleet.lead.active_run(step.service) if machines else None
+        last = [machine for machine in machines if active and active.machine == machine]
+        yield from self._suspend(step, [machine for machine in machines if machine not in last])
+        yield from self._suspend(step, last)
+
+        if step.changes_singleton or step.has_data:
+            # A machine that it leaves could otherwise start it again, as after a boot.
+            self._writer.retire_old_machines(step)
+
+    def _suspend(self, step: Step, machines: Sequence[str]) -> Waiting[None]:
+        """Stop the accepted version on some machines. A withdrawal starts it again."""
+        for machine in machines:
+            self.suspended.add(step.name)
+            self._fleet.machines[machine].suspend(step.name)
+        yield from self._await_drain(step.name, machines)
+
     def _stop_on_absent_machines(self, step: Step) -> Waiting[None]:
-        """Wait for a program with data to stop on the absent machines, or fail.
+        """Wait for a singleton or a program with data to stop on the absent machines, or fail.
 
         The deploy cannot reach those machines. The program stops there by itself when it sees the
         record, and must have done so before it starts anywhere else.
@@ -533,6 +632,40 @@ class Releaser:
             else:
                 self._progress.show(subject, f"It is starting on {', '.join(batch)}.")
             yield None
+
+    def _await_active(self, step: Step, batch: Sequence[str]) -> Waiting[ActiveRun]:
+        """Return a new replica that has held the lock for long enough, or raise ``Failed``."""
+        versions = {step.versions[machine] for machine in batch}
+        subject = f"{step.name} {listed(versions)}"
+        deadline_s = self._clock.now() + self._timeout_s
+        proving: ActiveRun | None = None
+        proved_s = 0.0
+
+        while True:
+            # The units come second, so that they show a crash that the registry has not seen yet.
+            active = self._active_run(step, versions)
+            states = self._trial_states(step, batch)
+            now_s = self._clock.now()
+            if active and active != proving and now_s <= deadline_s:
+                proving, proved_s = active, now_s + STEADY_S
+
+            if active and active == proving:
+                if now_s >= proved_s and "waiting" not in states:
+                    return active
+                self._progress.show(subject, f"It is active on {active.machine}.")
+            elif now_s > max(deadline_s, proved_s):
+                why = (
+                    f"No replica of it has got the lock within {self._timeout_s:g} s (--timeout) "
+                    "and kept it. See 'waypost status', and 'waypost key list' for the holder."
+                )
+                raise Failed("failed", why, listed(versions), batch[0])
+            else:
+                self._progress.show(subject, "It is waiting for its lock.")
+            yield None
+
+    def _active_run(self, step: Step, versions: Collection[str]) -> ActiveRun | None:
+        active = self._fleet.lead.active_run(step.service)
+        return active if active and active.version in versions else None
 
     def _await_success(self, step: Step, machine: str) -> Waiting[None]:
         """Return once a job has succeeded, however long that takes, or raise ``Failed``."""
@@ -700,6 +833,10 @@ class Releaser:
                     return f"Its version gets no calls. See 'waypost describe {step.service}'."
                 if verdict.state in ("unknown", "unhealthy"):
                     return verdict.why
+
+        needs_holder = step.kind == "worker" and step.is_singleton and step.unchanged
+        if needs_holder and not self._active_run(step, step.versions.values()):
+            return "No replica is active, because none has got the lock. See 'waypost status'."
         return ""
 
     def _report_kept(self, step: Step) -> None:

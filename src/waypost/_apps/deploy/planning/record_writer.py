@@ -15,7 +15,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from waypost._apps.deploy.messages import AcceptedVersion, Survey
+from waypost._apps.deploy.messages import AcceptedVersion, Due, Survey
 from waypost._apps.deploy.planning.fleet import Fleet
 from waypost._apps.deploy.planning.job_rounds import with_round
 from waypost._apps.deploy.planning.options import DeployOptions
@@ -25,6 +25,7 @@ from waypost._apps.deploy.planning.step import Step
 from waypost._base.protocol.native.application_requests import validate_put_application
 from waypost._base.protocol.native.applications import (
     WRITE_INTERVAL_S,
+    ApplicationRecord,
     ApplicationState,
     Departure,
     Placement,
@@ -33,6 +34,7 @@ from waypost._base.protocol.native.applications import (
 )
 from waypost._base.protocol.native.commands import PutApplication
 from waypost._base.protocol.versioned import as_of
+from waypost._base.protocol.versions import V4
 from waypost.errors import WaypostError
 
 
@@ -45,8 +47,9 @@ class RecordWriter:
     2. ``place_running_versions`` places the versions that the machines already run.
     3. For each program:
 
-       - ``retire_old_machines``, only if it has data, retires it on the machines that it leaves.
-         After a failure, ``place_again`` undoes that.
+       - ``retire_old_machines``, only if it has data or changes ``singleton``, retires it on the
+         machines that it leaves. After a failure, ``place_again`` undoes that.
+       - ``retire_absent_machines``, only for a singleton, retires it where no deploy can stop it.
        - ``announce_trials`` notes the new machines before the program starts there.
        - ``accept`` places the new version on a machine, or ``reject`` records its rejection.
        - ``finish_step`` forgets the placements on the machines that it has left.
@@ -84,7 +87,7 @@ class RecordWriter:
             plan.record.deploy + 1, self._stored_number + 1, fleet.lead_survey.time_ms
         )
         self.record = replace(
-            plan.record,
+            _without_stale_due_times(plan.record, state.record),
             deploy=self.number,
             serial=0,
             is_deploying=True,
@@ -218,6 +221,12 @@ class RecordWriter:
         self._stop_unless_placed(step.name, retiring=leaving)
         self._write()
 
+    def retire_absent_machines(self, step: Step) -> None:
+        """Forbid a program on the machines that the deploy leaves out, before it starts anew."""
+        self._ensure_program(step)
+        self._stop_unless_placed(step.name, retiring=self._absent_machines(step.name))
+        self._write()
+
     def place_again(self, step: Step, machine: str) -> None:
         """Undo ``retire_old_machines`` for a machine that runs its old version again."""
         self._place(step, machine, step.old[machine])
@@ -290,8 +299,20 @@ class RecordWriter:
     def _place(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         program = self._ensure_program(step)
         survey = self._fleet.surveys[machine]
+        due = self._due(step.name, machine, accepted)
         program = _placed(program, step, machine, accepted, survey, self.number)
+        program = _with_due(program, machine, due)
         self._set_program(step.name, _without_names(program, self._fleet.machines))
+
+    def _due(self, name: str, machine: str, accepted: AcceptedVersion) -> Due:
+        """Return the due time for a placement. A version that stays keeps its first one."""
+        if not (accepted.is_scheduled and accepted.replicas) or self._cluster_version < V4:
+            return Due()
+
+        before = self._program(name).machines.get(machine)
+        if before and before.version == accepted.version and before.due_in_ms is not None:
+            return Due(before.due_in_ms, before.gap_ms)
+        return self._fleet.machines[machine].due(name)
 
     def _note_acceptance(self, step: Step, machine: str, accepted: AcceptedVersion) -> None:
         before = self._ensure_program(step).machines.get(machine)
@@ -399,6 +420,20 @@ def _longest_stop_ms(fleet: Fleet) -> int:
     return round(max(stops_s) * 1000)
 
 
+def _without_stale_due_times(
+    record: ApplicationRecord, stored: ApplicationRecord | None
+) -> ApplicationRecord:
+    """Drop the due times that only a copy has, because the registry would count them from now."""
+    known = stored.programs if stored else {}
+    programs = dict(record.programs)
+    for name, program in record.programs.items():
+        for machine, placement in program.machines.items():
+            is_known = name in known and known[name].machines.get(machine) == placement
+            if placement.due_in_ms is not None and not is_known:
+                programs[name] = _with_due(programs[name], machine, Due())
+    return replace(record, programs=programs)
+
+
 # Each of these functions returns a changed copy of one program's entry in the record.
 
 
@@ -445,6 +480,11 @@ def _placed(
         volumes=volumes,
         history=history,
     )
+
+
+def _with_due(program: RecordedProgram, machine: str, due: Due) -> RecordedProgram:
+    placement = replace(program.machines[machine], due_in_ms=due.due_in_ms, gap_ms=due.gap_ms)
+    return replace(program, machines=program.machines | {machine: placement})
 
 
 def _without_names(program: RecordedProgram, in_use: Collection[str]) -> RecordedProgram:

@@ -87,6 +87,8 @@ def describe_run(step: Step, machine: str, run: OngoingRun) -> str:
         effect = "although the job has left that machine"
     elif run.version == step.versions[machine]:
         effect = "and holds up the next run"
+    elif step.is_singleton and not run.is_singleton:
+        effect = "and takes no lock, so the next run may overlap it"
     else:
         effect = "and holds up the new version"
 

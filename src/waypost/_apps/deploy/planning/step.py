@@ -123,6 +123,22 @@ class Step(NamedTuple):
         return self.spec is not None and self.spec.has_data
 
     @property
+    def is_singleton(self) -> bool:
+        return self.spec is not None and self.spec.is_singleton
+
+    @property
+    def was_singleton(self) -> bool:
+        return any(accepted.is_singleton for accepted in self.old.values())
+
+    @property
+    def changes_singleton(self) -> bool:
+        """Whether only the old or only the new version takes the lock, so that both could run."""
+        return self.spec is not None and any(
+            accepted.replicas and bool(accepted.is_singleton) != self.is_singleton
+            for accepted in self.old.values()
+        )
+
+    @property
     def volumes(self) -> tuple[str, ...]:
         return () if self.spec is None else self.spec.volumes
 

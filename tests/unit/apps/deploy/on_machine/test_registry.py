@@ -22,7 +22,7 @@ from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import connection_string_for
 from tests.support.waiting import wait_until
 from waypost._apps.deploy import enforcement
-from waypost._apps.deploy.messages import Outcome, Verdict
+from waypost._apps.deploy.messages import ActiveRun, Outcome, Verdict
 from waypost._apps.deploy.on_machine import registry_client as entry_client
 from waypost._apps.deploy.on_machine.registry_client import DeployRegistry
 from waypost._apps.deploy.on_machine.survey import ReleaseFolder
@@ -43,8 +43,11 @@ from waypost._base.protocol.native.commands import (
     ReportCheck,
 )
 from waypost._base.protocol.native.configuration import ConfigurationRequest, ConfigurationResult
+from waypost._base.protocol.native.programs import holder_name, singleton_key
 from waypost._base.protocol.versions import V3
 from waypost._client.admin import request_configuration
+from waypost._client.keys.lock_attempt import LockAttempt
+from waypost._client.registry import core_of
 from waypost.errors import Invalid, Rejected, Unavailable
 
 pytestmark = [pytest.mark.virtual_time, pytest.mark.grants("admin")]
@@ -411,6 +414,23 @@ async def test_successful_job_keeps_its_records(shop: _Shop) -> None:
     await shop.registry().finish({"eu.migrate": ["1"]})
 
     assert shop.server.node.catalog.declarations.runs.get("eu/migrate")
+
+
+@pytest.mark.open_registry("It reports runs without the worker's token.")
+async def test_only_the_holder_of_the_lock_is_active(shop: _Shop) -> None:
+    await shop.deploy('workers."eu/beat".command = "a"')  # A deploy applies `singleton` last.
+    session = Attach("session", "elsewhere", 600_000, 600_000)
+    runs = [RecordRun("eu/beat", name, f"m{name}", "r2", "session") for name in ("1", "12")]
+    await shop.server.registry.write([session, *runs])
+    assert await shop.registry().active_run("eu/beat") is None
+
+    async with waypost.connect(shop.address, namespace="eu", cache_dir=None) as registry:
+        holder = holder_name("beat", "12")
+        attempt = LockAttempt(core_of(registry).locks, singleton_key("beat"), 10, None, holder)
+        await attempt.acquire()
+
+        assert await shop.registry().active_run("eu/beat") == ActiveRun("12", "m12", "r2")
+        await attempt.release()
 
 
 async def test_enforced_service_cannot_start_without_mtls(secured_shop: _Shop) -> None:
