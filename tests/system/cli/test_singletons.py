@@ -5,9 +5,11 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -18,9 +20,13 @@ from tests.support.secured import connection_string_for
 from tests.support.standings import confirm, put_record, record_on
 from tests.support.waiting import poll_until
 from waypost import connect
+from waypost._apps.run import claims
+from waypost._apps.run.claims import Claims, Skipped
+from waypost._base.protocol.access.key_names import full_key
+from waypost._base.protocol.native.commands import DropKey
 from waypost._base.protocol.native.programs import LOST_LOCK
 from waypost._client.blocking import BlockingRegistry
-from waypost._server.app import Server
+from waypost._server.app import Server, ServerThread
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only systemd confirms programs.")
 needs_systemd = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
@@ -44,7 +50,7 @@ type Start = Callable[..., Process]
 
 
 @pytest.fixture
-def node(cli: Cli) -> Iterator[Server]:
+def thread(cli: Cli) -> Iterator[ServerThread]:
     (cli.directory / "a.toml").write_text(FILE)
     (cli.directory / "beat.sh").write_text(BEAT)
     confirm(cli.directory / "confirmation.json", 1)
@@ -52,7 +58,12 @@ def node(cli: Cli) -> Iterator[Server]:
         server = connection_string_for(thread.server)
         result = cli.run("apply", str(cli.directory / "a.toml"), server=server)
         assert result.code == 0, result
-        yield thread.server
+        yield thread
+
+
+@pytest.fixture
+def node(thread: ServerThread) -> Server:
+    return thread.server
 
 
 @pytest.fixture
@@ -108,11 +119,12 @@ def test_standby_takes_over_after_the_drain(start: Start, node: Server) -> None:
 
 
 def test_loss_overrides_the_drain_and_is_recorded(
-    cli: Cli, start: Start, node: Server, operator: BlockingRegistry
+    start: Start, node: Server, thread: ServerThread
 ) -> None:
     worker = start("beat")
     worker.wait_for_stdout("token")
-    operator.delete_key("waypost/singleton/beat")
+    drop = DropKey(full_key("waypost/singleton/beat", ""))
+    thread.submit(node.registry.write_as_node([drop])).result()
 
     result = worker.wait()
 
@@ -220,3 +232,23 @@ def test_run_by_hand_takes_the_lock_and_claims_no_time(
     key = operator.key(REPORT_KEY)
     assert key is not None
     assert key.text == LONG_AGO
+
+
+@needs_systemd
+async def test_claim_counts_only_for_its_run_and_with_a_right_clock(
+    cli: Cli, node: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with connect(connection_string_for(node), cache_dir=None) as registry:
+
+        def claims_of(run_id: str) -> Claims:
+            return Claims(registry, REPORT_KEY, "yearly UTC", run_id, cli.directory / "missing")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(claims, "time", SimpleNamespace(time=lambda: time.time() + 600))
+            with pytest.raises(Skipped, match="ahead of the registry"):
+                await claims_of("early").claim()
+
+        await claims_of("first").claim()
+        await claims_of("first").claim()  # As after a lost response.
+        with pytest.raises(Skipped, match="A run has started"):
+            await claims_of("second").claim()

@@ -14,11 +14,14 @@ its start to its end:
    the program after the drain. ``program_server`` follows the address that ``address_finder``
    finds, and ``model_server`` reads the load for ``--load-from``. ``mtls`` puts the inbound proxy
    in front, and ``local_checks`` then runs the health checks.
-5. For a worker or a job, ``runs`` reports the start and the end of each run.
+5. For a worker or a job, ``runs`` reports the start and the end of each run. A ``singleton``
+   first waits for its lock, and a scheduled one checks the ``claims`` of the other machines if
+   its ``trigger`` is the timer.
+6. ``memory_limit`` explains the end of a program that its unit's limit has killed.
 
 ``waypost register`` uses only ``provider``, for a fixed address. ``one_off`` runs a command of
-``waypost exec`` after step 2, in place of the program. ``locked`` runs the command of
-``waypost lock``, whose supervisor waits for the lock and then enforces its ``deadlines``.
+``waypost exec`` after step 2, in place of the program. ``locked`` runs a singleton or the command
+of ``waypost lock``, whose supervisor waits for the lock and then enforces its ``deadlines``.
 
 Any time that passes before the program starts prolongs every restart, so the modules of the later
 steps are imported after the fork. They must not wait for a rare event such as the drain, because an

@@ -8,9 +8,6 @@ Invariant: A claim is written under the lock, and only if the key has not change
 """
 
 import asyncio
-import os
-import re
-import subprocess
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
@@ -40,25 +37,9 @@ _CHECK_S: Final = 1.0
 # How long a node may take to tell its time. One that is down delays the run by that much.
 _CLOCK_S: Final = 1.0
 
-# The first version of systemd that sets $TRIGGER_UNIT.
-_TRIGGER_VERSION: Final = 252
-
 
 class Skipped(Exception):
     """This machine must not run the job now. The message says why."""
-
-
-def is_started_by_hand() -> bool:
-    """Return True if 'systemctl start' has started this unit for certain, and not its timer."""
-    if "INVOCATION_ID" not in os.environ or "TRIGGER_UNIT" in os.environ:
-        return False
-
-    try:
-        output = subprocess.check_output(["systemd-analyze", "--version"], timeout=5)
-    except OSError, subprocess.SubprocessError:
-        return False
-    version = re.match(rb"systemd (\d+)", output)
-    return version is not None and int(version[1]) >= _TRIGGER_VERSION
 
 
 class _NodeClocks:

@@ -24,12 +24,13 @@ from waypost._apps.run.child import (
     shell_exit_code,
     suspend_at,
 )
-from waypost._apps.run.claims import Claims, Skipped, is_started_by_hand
+from waypost._apps.run.claims import Claims, Skipped
 from waypost._apps.run.dependencies import wait_for_services
 from waypost._apps.run.invocation import Invocation
 from waypost._apps.run.locked import LockedProgram
 from waypost._apps.run.runs import Recorder
 from waypost._apps.run.standing import may_start
+from waypost._apps.run.trigger import is_started_by_hand
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.native.locks import LOCK_TTL_S
 from waypost._base.protocol.native.programs import LOST_LOCK, holder_name, singleton_key
@@ -237,7 +238,9 @@ class Singleton:
     async def _claims(self) -> Claims | None:
         """Return the claims of a run that a timer has started. Any other run claims no time."""
         confirmation = self._invocation.confirmation
-        if not self._is_job or confirmation is None or await asyncio.to_thread(is_started_by_hand):
+        if not self._is_job or confirmation is None:
+            return None
+        if await asyncio.to_thread(is_started_by_hand, self._entry.times):
             return None
 
         key = singleton_key(self._name)

@@ -15,6 +15,7 @@ _OWN_DIRECTORY: Final = "waypost"
 MEMBERS_FILE: Final = "members-{fingerprint}.json"
 SUPERSEDED_FILE: Final = "superseded.json"
 ORIGINAL_FILE: Final = "original.json"
+ELAPSE_FILE: Final = "waypost-elapse"
 
 
 def open_cache_file(path: Path) -> BinaryIO:
@@ -107,7 +108,7 @@ def unit_directory() -> Path | None:
 
 def is_own_entry(entry: Path) -> bool:
     """Return True if an entry of a unit's cache is Waypost's, rather than the program's."""
-    names = _OWN_DIRECTORY, SUPERSEDED_FILE, ORIGINAL_FILE
+    names = _OWN_DIRECTORY, SUPERSEDED_FILE, ORIGINAL_FILE, ELAPSE_FILE
     return entry.name in names or entry.match(MEMBERS_FILE.format(fingerprint="*"))
 
 

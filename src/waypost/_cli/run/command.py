@@ -85,7 +85,7 @@ def run(
 
     \b
     Exit codes: that of the program, or 126 or 127 if it cannot be run.
-    The code is 124 if a job exceeds its timeout.
+    The code is 124 if a job exceeds its timeout, and 76 if a singleton loses its lock.
     If signal N kills the program, it also ends this command.
     As PID 1, the code is then 128 + N, or 0 if this command sent N to stop the program.
     """
