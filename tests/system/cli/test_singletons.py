@@ -12,21 +12,20 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import pytest
 
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli, Process
-from tests.support.secured import connection_string_for
+from tests.support.secured import bearer, connection_string_for
 from tests.support.standings import confirm, put_record, record_on
 from tests.support.waiting import poll_until
 from waypost import connect
 from waypost._apps.run import claims
 from waypost._apps.run.claims import Claims, Skipped
-from waypost._base.protocol.access.key_names import full_key
-from waypost._base.protocol.native.commands import DropKey
 from waypost._base.protocol.native.programs import LOST_LOCK
 from waypost._client.blocking import BlockingRegistry
-from waypost._server.app import Server, ServerThread
+from waypost._server.app import Server
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="Only systemd confirms programs.")
 needs_systemd = pytest.mark.skipif(not shutil.which("systemd-analyze"), reason="needs systemd")
@@ -50,20 +49,15 @@ type Start = Callable[..., Process]
 
 
 @pytest.fixture
-def thread(cli: Cli) -> Iterator[ServerThread]:
+def node(cli: Cli) -> Iterator[Server]:
     (cli.directory / "a.toml").write_text(FILE)
     (cli.directory / "beat.sh").write_text(BEAT)
     confirm(cli.directory / "confirmation.json", 1)
-    with server_in_thread(secured_config(cli.directory / "data"), http_port=None) as thread:
+    with server_in_thread(secured_config(cli.directory / "data")) as thread:
         server = connection_string_for(thread.server)
         result = cli.run("apply", str(cli.directory / "a.toml"), server=server)
         assert result.code == 0, result
-        yield thread
-
-
-@pytest.fixture
-def node(thread: ServerThread) -> Server:
-    return thread.server
+        yield thread.server
 
 
 @pytest.fixture
@@ -118,13 +112,13 @@ def test_standby_takes_over_after_the_drain(start: Start, node: Server) -> None:
     second.wait_for_stderr("is now active")
 
 
-def test_loss_overrides_the_drain_and_is_recorded(
-    start: Start, node: Server, thread: ServerThread
-) -> None:
+def test_loss_overrides_the_drain_and_is_recorded(start: Start, node: Server) -> None:
     worker = start("beat")
     worker.wait_for_stdout("token")
-    drop = DropKey(full_key("waypost/singleton/beat", ""))
-    thread.submit(node.registry.write_as_node([drop])).result()
+    # Only Consul's API deletes a key together with its lock.
+    token = connection_string_for(node).partition("@")[0]
+    url = f"http://{node.http_address}/v1/kv/waypost/singleton/beat"
+    httpx.delete(url, headers=bearer(token)).raise_for_status()
 
     result = worker.wait()
 
