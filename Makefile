@@ -143,7 +143,7 @@ COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.15 --no-a
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
 	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group xds-decoder --group docs --group packaging --output-file $(LOCK)
 	printf '%s\n' patchelf setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
-		$(addprefix --extra=,consul etcd kubernetes xds zookeeper)
+		$(addprefix --extra=,consul etcd kubernetes notify xds zookeeper)
 
 format: $(STAMP)  ## Format in place
 	$(BIN)/ruff format .

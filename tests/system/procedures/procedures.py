@@ -231,9 +231,9 @@ def inspect_cluster(m: GuideMachines) -> None:
         assert states["token"] == states["certificate of c"] == "good", result
 
 
-@procedure("scripted", "Get alerts in chat")
+@procedure("scripted", "Get alerts from Prometheus")
 def scrape_metrics(m: GuideMachines) -> None:
-    allow, ca = commands("Get alerts in chat")
+    allow, ca = commands("Get alerts from Prometheus")
     deployed = (ROOT / "deploy/prometheus.yml").read_text()
     documented = Page("monitor.md").files["prometheus.yml"]
     assert re.sub(r"(?m)^ *#.*\n", "", deployed).startswith(documented)

@@ -53,3 +53,10 @@ def test_rerun_keeps_the_earlier_options() -> None:
 def test_unsuitable_option_is_refused(key: str) -> None:
     with pytest.raises(click.UsageError, match="An installed node"):
         install.merged_settings("", {key: "x"})
+
+
+def test_notifications_are_kept_until_an_empty_value_removes_them() -> None:
+    before = 'name = "a"\nnotify-url-file = "/etc/waypost/notify-url"\n'
+
+    assert "notify-url-file" in install.merged_settings(before, {})
+    assert "notify-url-file" not in install.merged_settings(before, {"notify-url-file": ""})

@@ -25,7 +25,7 @@ _LOOKALIKES: Final = {ord(character): ord(character) + _TO_FULLWIDTH for charact
 # A single underscore within a word is not markup, and many names have one.
 _EMPHASIS: Final = re.compile(r"(?<![a-zA-Z0-9])_|_(?![a-zA-Z0-9])")
 # The places at which an invisible space breaks up a URL, a domain name or the code of an emoji.
-_IN_LINK: Final = re.compile(r"(?<=:)(?=//|[^\W\d]|[\w+-]+:)|(?<=\w\.)(?=[^\W\d]{2})")
+_IN_LINK: Final = re.compile(r"(?<=:)(?=//|[^\W\d]|[+-]1:)|(?<=\w\.)(?=[^\W\d]{2})")
 
 
 def plain(text: str) -> str:

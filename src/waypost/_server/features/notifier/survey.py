@@ -52,7 +52,7 @@ async def survey_problems(node: Node, reports: NodeReports, entries: Collection[
     # All nodes summarize the same services and programs, so this node can name them for all.
     own = await in_slices(node.problems.itemized())
     by_node[node.name] = [problem for problem in own if problem.kind != "NoQuorum"]
-    by_node[node.name] += _brief_problems(node)
+    by_node[node.name] += _brief_problems(node, own)
     silent = {name for name in members if name not in by_node}
 
     found = dict[Key, NodeProblem]()
@@ -86,14 +86,14 @@ def _relevant(name: str, problems: list[NodeProblem]) -> list[NodeProblem]:
     return [problem for problem in problems if problem not in summaries]
 
 
-def _brief_problems(node: Node) -> list[NodeProblem]:
+def _brief_problems(node: Node, current: list[NodeProblem]) -> list[NodeProblem]:
     """Return the recent problems that have no delay. They may have ended between two rounds."""
     begun = [
         event.problem
         for event in node.problems.recent(node.clock())
         if event.ago_s < ENDED_S and not event.is_resolved and DELAYS_S.get(event.problem.kind) == 0
     ]
-    summaries = summaries_in(begun)
+    summaries = summaries_in(begun + current)
     return [problem for problem in begun if problem not in summaries]
 
 

@@ -1,0 +1,202 @@
+"""A chat gets each problem and its end once, whatever happens to the nodes."""
+
+import asyncio
+import json
+import re
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.virtual import programs
+from tests.virtual.deployment import Deployment, advance
+from waypost._base.protocol.native.commands import Apply
+from waypost._base.protocol.native.configuration import ConfigurationRequest
+from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.problems import NodeProblem
+from waypost._client.admin import request_configuration
+from waypost._server.config import ServerConfig
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Chat(programs.Program):
+    """A webhook. The nodes in ``subscribers`` have its URL."""
+
+    def __init__(self, url_file: Path) -> None:
+        super().__init__("chat")
+        self.subscribers = "abc"
+        self.status = 200
+        self._texts = list[str]()
+        url_file.write_text(f"http://{self.ip}/hook\n")
+
+    def take(self) -> list[list[str]]:
+        """Return the titles of the problems in each message since the last call."""
+        texts, self._texts = self._texts, []
+        return [re.findall(r"\n((?:Resolved )?\w+(?: \(.*?\))?)[:.,]", text) for text in texts]
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        (length,) = re.findall(rb"content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))
+        body = json.loads(await reader.readexactly(int(length)))
+        if self.status == 200:
+            self._texts.append(body["text"])
+        writer.write(b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % self.status)
+        writer.close()
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[None]:
+        async with await asyncio.start_server(self._respond, self.ip, 80):
+            yield
+
+
+@pytest.fixture
+async def chat(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Chat:
+    chat = Chat(tmp_path / "url")
+
+    def config(**options: Any) -> ServerConfig:
+        file = tmp_path / "url" if options["node"].name in chat.subscribers else None
+        return ServerConfig(**options | {"notify_url_file": file})
+
+    monkeypatch.setattr(programs, "ServerConfig", config)
+    await chat.start()
+    return chat
+
+
+async def declare(deployment: Deployment, *names: str) -> None:
+    """Declare exactly these services, which are down because they have no instances."""
+    wanted = Apply("git", services=dict.fromkeys(names, DeclaredService()), prunes=True)
+    operator = deployment.operator_at(deployment.leader)
+    await request_configuration(operator, ConfigurationRequest("apply", wanted))
+
+
+async def test_problem_is_sent_once_although_each_node_restarts(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster()
+    await declare(deployment, "orders")
+    await advance(55)
+    assert chat.take() == []
+    await advance(60)
+    assert chat.take() == [["ServiceDown (orders)"]]
+
+    for node in deployment.nodes:
+        with deployment.killed(node):
+            await advance(20)
+        await advance(20)
+    await declare(deployment)
+    await advance(110)
+    assert chat.take() == [["Resolved ServiceDown (orders)"]]
+
+
+@pytest.mark.outside_gate("Three nodes need long for several virtual minutes.")
+async def test_each_side_of_a_partition_sends_one_message(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster()
+    await declare(deployment, "orders")
+    await advance(115)
+    assert chat.take() == [["ServiceDown (orders)"]]
+
+    with deployment.isolated(deployment.nodes[0]):
+        await advance(250)
+    assert chat.take() == [["NoQuorum"], ["MemberDown (a)"]]
+    await advance(120)
+    assert chat.take() == [["Resolved NoQuorum", "Resolved MemberDown (a)"]]
+
+
+async def test_fifty_problems_are_one_message_and_each_has_its_own_end(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster("a")
+    names = [f"s{number:02}" for number in range(50)]
+    await declare(deployment, *names)
+    await advance(120)
+    assert len(chat.take()) == 1
+
+    await deployment.restart(deployment.nodes[0])
+    await advance(120)
+    assert chat.take() == []
+
+    # The status names only five services. One leaves these, and one joins the summary.
+    await declare(deployment, *names[1:], "zoo")
+    await advance(120)
+    titles = {title for message in chat.take() for title in message}
+    assert titles == {"ServiceDown (zoo)", "Resolved ServiceDown (s00)"}
+
+
+async def test_failed_delivery_is_a_problem_and_loses_nothing(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster("a")
+    (node,) = deployment.nodes
+    chat.status = 500
+    await declare(deployment, "orders")
+    await advance(120)
+    await declare(deployment)
+    await advance(90)
+    (failure,) = node.failures()
+    assert "responded with 500" in failure
+
+    chat.status = 200
+    await advance(140)
+    assert chat.take() == [["Resolved ServiceDown (orders)"]]
+    assert node.failures() == []
+
+
+async def test_problem_without_a_delay_is_sent_if_it_ends_between_two_rounds(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster("a")
+    problems = list[NodeProblem]()
+    deployment.nodes[0].server.node.problems.add(lambda: problems)
+    await advance(32)
+
+    problems.append(NodeProblem("RolloutRolledBack", "warning", "Rolled back.", service="web"))
+    await advance(3)
+    problems.clear()
+    await advance(150)
+
+    assert chat.take() == [["RolloutRolledBack (web)"], ["Resolved RolloutRolledBack (web)"]]
+
+
+async def test_problem_that_changes_its_kind_has_not_ended(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster("a")
+    problems = [NodeProblem("JobFailed", "error", "It failed.", "report")]
+    deployment.nodes[0].server.node.problems.add(lambda: problems)
+    await advance(100)
+    problems[0] = NodeProblem("JobOverdue", "error", "It hangs.", "report")
+    await advance(150)
+
+    assert chat.take() == [["JobFailed (report)"], ["JobOverdue (report)"]]
+
+
+async def test_one_node_with_the_option_speaks_for_all_on_etcd(
+    deployment: Deployment, chat: Chat
+) -> None:
+    chat.subscribers = "c"
+    await deployment.start_cluster(engine="etcd")
+    first = deployment.nodes[0]
+    first.server.node.problems.add_permanent(NodeProblem("AuditLogFailing", "error", "Full."))
+    await advance(110)
+    assert chat.take() == [["AuditLogFailing (a)"]]
+
+
+@pytest.mark.outside_gate("Three nodes need long for several virtual minutes.")
+async def test_problem_of_a_node_that_is_down_has_not_ended(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster()
+    first = deployment.nodes[0]
+    first.server.node.problems.add_permanent(NodeProblem("AuditLogFailing", "error", "Full."))
+    await advance(110)
+    assert chat.take() == [["AuditLogFailing (a)"]]
+
+    with deployment.killed(first):
+        await advance(120)
+        assert chat.take() == []
+    await advance(100)
+    assert chat.take() == [["Resolved AuditLogFailing (a)"]]
