@@ -517,3 +517,41 @@ def test_mistake_is_named_before_anything_starts(up: Up, text: str) -> None:
         False,
     )
     assert MISTAKES[text] in result.err
+
+
+SINGLETON = """
+[workers.beat]
+command = ["python", "-c", "import os, time; print('beating', os.getpid()); time.sleep(600)"]
+singleton = true
+memory = "64M"
+"""
+
+
+def _beats(process: Process) -> list[int]:
+    return [int(pid) for pid in re.findall(r"beating (\d+)", process.err)]
+
+
+def test_a_singleton_runs_and_stops_like_any_worker(up: Up) -> None:
+    process = up(SINGLETON)
+    process.wait_for_event("ready")
+    process.wait_for_stderr("beating")
+
+    assert process.stop().code == 0
+    assert "stands by" not in process.err
+    assert not is_alive(_beats(process)[0])
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="A singleton has no lock there.")
+@pytest.mark.outside_gate("It waits until a lock has expired.")
+def test_a_singleton_starts_again_after_the_registry_has_slept(up: Up) -> None:
+    process = up(SINGLETON)
+    process.wait_for_event("ready")
+    process.wait_for_stderr("beating")
+    (first,) = _beats(process)
+
+    process.pause()
+    poll_until(lambda: not is_alive(first), lambda: "the worker has lost its lock")
+    process.resume()
+
+    poll_until(lambda: len(_beats(process)) == 2, lambda: f"it runs again: {process.err}")
+    assert process.stop().code == 0

@@ -162,8 +162,7 @@ class Application:
 
     def _follow_start(self, replica: Replica, *, is_awaited: bool) -> bool:
         """Update ``is_ready`` of a started replica. Return False if its end prevents the start."""
-        has_just_ended = replica.poll()
-        if has_just_ended:
+        if self._has_just_ended(replica):
             self._report_end(replica)
             must_keep_running = replica.program.kind != "job"
             if must_keep_running or (is_awaited and replica.status != 0):
@@ -172,6 +171,19 @@ class Application:
         elif not replica.is_ready:
             self._update_readiness(replica)
         return True
+
+    def _has_just_ended(self, replica: Replica) -> bool:
+        """Poll a replica, and start it again if it has lost its lock, as in a laptop's sleep."""
+        if not replica.poll():
+            return False
+        if not (replica.is_ready and replica.has_lost_lock):
+            return True
+
+        replica.wait_for_output(_IDLE_POLL_S)
+        replica.close()
+        self._start_replica(replica, is_awaited=False)
+        replica.is_ready = True
+        return False
 
     def _remind_of_start(self, unready: set[str], missing: set[str]) -> None:
         """Name the replicas that are still starting, and the left-out programs that others need."""
@@ -292,7 +304,7 @@ class Application:
     def _watch(self) -> None:
         """Sleep for one polling interval, and report the replicas that have ended."""
         time.sleep(_IDLE_POLL_S)
-        for replica in filter(Replica.poll, self._replicas):
+        for replica in filter(self._has_just_ended, self._replicas):
             self._report_end(replica)
 
     def _stop(self) -> None:

@@ -21,6 +21,8 @@ from waypost._base.os import signals
 # On a terminal, a program such as git would start a pager, which waits for a key forever.
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
 
+_LOCK_LOST: Final = 76  # The exit code of `waypost run` for a singleton that has lost its lock.
+
 
 class Replica:
     """One process of a program, which runs once ``start`` has been called."""
@@ -71,6 +73,12 @@ class Replica:
         return not signals.is_ended_by(self.status, (*signals.STOP, own_signal))
 
     @property
+    def has_lost_lock(self) -> bool:
+        """Whether the process is a singleton worker's, and has ended to make way for a new one."""
+        is_singleton_worker = self.program.is_singleton and self.program.kind == "worker"
+        return is_singleton_worker and self.status == _LOCK_LOST
+
+    @property
     def is_overdue(self) -> bool:
         """Whether ``stop`` was called longer ago than the program's table allows."""
         return self.is_stopping and monotonic() > self._stopped_s + self.program.stop_s
@@ -110,6 +118,7 @@ class Replica:
             os.close(stdin)
             os.close(output.descriptor)
 
+        self.status = None
         self._workspace.note(self._process.pid, is_running=True)
         self._started_s = monotonic()
 
