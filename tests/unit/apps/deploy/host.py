@@ -384,7 +384,8 @@ class Host:
         return "\n".join(lines)
 
     def _reload(self) -> None:
-        self.loaded = {path.name: path.read_text() for path in self.units.glob("shop[-.]*")}
+        files = filter(Path.is_file, self.units.glob("shop[-.]*"))
+        self.loaded = {path.name: path.read_text() for path in files}
 
     def _is_job(self, unit: str) -> bool:
         return "\nType=oneshot\n" in self.loaded[unit]

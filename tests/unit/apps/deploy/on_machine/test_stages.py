@@ -145,3 +145,18 @@ def test_unenforced_entries_lose_only_their_mtls_setting() -> None:
 
 def _rule(name: str, subject: str) -> TrustRule:
     return TrustRule(name, "https://127.0.0.1:1", "waypost", (("sub", subject),), Grants())
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+def test_change_of_singleton_raises_no_false_problem(is_added: bool) -> None:
+    def entries(*, worker: bool, job: bool) -> Entries:
+        return {MAIL: DeclaredWorker(singleton=worker), MIGRATE: DeclaredJob(singleton=job)}
+
+    stored = entries(worker=not is_added, job=not is_added)
+    file = entries(worker=is_added, job=is_added)
+
+    assert stages.before_release(stored, file, PROGRAMS, []) == entries(worker=False, job=True)
+    replaced = {"eu.mail": "eu/mail"}
+    assert stages.after_failure(stored, file, replaced) == entries(
+        worker=is_added, job=not is_added
+    )

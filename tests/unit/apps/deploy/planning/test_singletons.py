@@ -101,13 +101,12 @@ def test_release_and_rollback_never_run_two_versions(
 
 
 @each_change
-@pytest.mark.parametrize("mode", ["crash", "late crash"])
 def test_broken_code_is_withdrawn(
-    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, old: str, new: str, mode: str
+    fleet: Fleet, monkeypatch: pytest.MonkeyPatch, old: str, new: str
 ) -> None:
     fleet.install("r1", old)
     before = fleet.running
-    fleet.release("r2", new, mail=mode)
+    fleet.release("r2", new, mail="crash")
     forbid_overlaps(fleet, monkeypatch)
 
     assert not fleet.deploy("r2")
@@ -133,6 +132,14 @@ def test_interruption_runs_at_most_one_version(
     fleet.on_sleep = lambda: None
     assert fleet.deploy("r2")
     assert working(fleet) == {"mail r2"}
+
+
+def test_late_crash_of_the_active_replica_is_seen(fleet: Fleet) -> None:
+    fleet.release("r1", single(), mail="late crash")
+
+    assert not fleet.deploy("r1")
+
+    assert "mail r1: failed. It exited with code 3 on m1." in fleet.output
 
 
 def test_standbys_are_no_proof(fleet: Fleet) -> None:
@@ -221,7 +228,9 @@ def test_unchanged_singleton_needs_an_active_replica(fleet: Fleet) -> None:
     )
 
 
-@pytest.mark.parametrize("text", [single(replicas=0), worker("web", replicas=0)])
+@pytest.mark.parametrize(
+    "text", [single(replicas=0), worker("web", replicas=0)], ids=["pause", "removal"]
+)
 def test_pause_or_removal_lets_no_standby_take_over(fleet: Fleet, text: str) -> None:
     fleet.install("r1", single())
     fleet.install("r2", text)
