@@ -12,12 +12,11 @@ from datetime import UTC, datetime, timedelta
 from types import SimpleNamespace
 from typing import Any
 
-import httpx
 import pytest
 
 from tests.support.nodes import secured_config, server_in_thread
 from tests.support.processes import Cli, Process
-from tests.support.secured import bearer, connection_string_for
+from tests.support.secured import connection_string_for
 from tests.support.standings import confirm, put_record, record_on
 from tests.support.waiting import poll_until
 from waypost import connect
@@ -53,7 +52,7 @@ def node(cli: Cli) -> Iterator[Server]:
     (cli.directory / "a.toml").write_text(FILE)
     (cli.directory / "beat.sh").write_text(BEAT)
     confirm(cli.directory / "confirmation.json", 1)
-    with server_in_thread(secured_config(cli.directory / "data")) as thread:
+    with server_in_thread(secured_config(cli.directory / "data"), http_port=None) as thread:
         server = connection_string_for(thread.server)
         result = cli.run("apply", str(cli.directory / "a.toml"), server=server)
         assert result.code == 0, result
@@ -112,13 +111,14 @@ def test_standby_takes_over_after_the_drain(start: Start, node: Server) -> None:
     second.wait_for_stderr("is now active")
 
 
-def test_loss_overrides_the_drain_and_is_recorded(start: Start, node: Server) -> None:
+def test_loss_overrides_the_drain_and_is_recorded(cli: Cli, start: Start, node: Server) -> None:
     worker = start("beat")
     worker.wait_for_stdout("token")
-    # Only Consul's API deletes a key together with its lock.
-    token = connection_string_for(node).partition("@")[0]
-    url = f"http://{node.http_address}/v1/kv/waypost/singleton/beat"
-    httpx.delete(url, headers=bearer(token)).raise_for_status()
+
+    # The program loses its grant for the lock, but can still record its run.
+    (cli.directory / "a.toml").write_text(FILE.replace("singleton = true", ""))
+    applied = cli.run("apply", str(cli.directory / "a.toml"), server=connection_string_for(node))
+    assert applied.code == 0, applied
 
     result = worker.wait()
 
