@@ -117,7 +117,8 @@ def test_loss_overrides_the_drain_and_is_recorded(cli: Cli, start: Start, node: 
 
     # The program loses its grant for the lock, but can still record its run.
     (cli.directory / "a.toml").write_text(FILE.replace("singleton = true", ""))
-    applied = cli.run("apply", str(cli.directory / "a.toml"), server=connection_string_for(node))
+    arguments = "apply", str(cli.directory / "a.toml"), "--anyway"
+    applied = cli.run(*arguments, server=connection_string_for(node))
     assert applied.code == 0, applied
 
     result = worker.wait()

@@ -184,6 +184,9 @@ class Singleton:
         if self._program is not None:
             await self._program.close()
 
+    def _is_stopping(self) -> bool:
+        return self._stop_signal != 0
+
     async def _begin(self, goes_on: GoesOn) -> Program:
         self._turn = asyncio.create_task(self._await_turn())
         self.ended = asyncio.create_task(self._run(goes_on))
@@ -191,7 +194,7 @@ class Singleton:
 
     async def _run(self, goes_on: GoesOn) -> int:
         await asyncio.wait([self._turn])
-        if self._turn.cancelled() or not self._turn.result() or self._stop_signal:
+        if self._turn.cancelled() or not self._turn.result() or self._is_stopping():
             return 0
 
         assert self._attempt is not None
@@ -211,7 +214,7 @@ class Singleton:
         self._program = program
         program.pass_signals_on(self._own_signals)
         self._recorder.limit.watch(program, self._stop)
-        if self._stop_signal:  # It has arrived during the start.
+        if self._is_stopping():  # The request has arrived during the start.
             program.end(self._stop_signal)
         return await program.ended
 
