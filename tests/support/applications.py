@@ -2,14 +2,25 @@
 
 from typing import Any, Literal
 
+from msgspec.structs import replace
+
 from waypost._base.protocol.native.applications import (
     ApplicationRecord,
     Placement,
     RecordedProgram,
     instance_id_of,
 )
-from waypost._base.protocol.native.commands import Apply, PutApplication, Register
+from waypost._base.protocol.native.commands import (
+    Apply,
+    Attach,
+    Command,
+    OpenLockSession,
+    PutApplication,
+    RecordRun,
+    Register,
+)
 from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._base.protocol.native.programs import holder_name, memory_failure, singleton_key
 from waypost._server.app import Server
 from waypost.model import Health, Instance
 
@@ -48,6 +59,19 @@ def api_replica(
 ) -> Register:
     instance_id = instance_id_of(machine, version, number)
     return Register(Instance("api", instance_id, "127.0.0.1", 1, version=version), health=health)
+
+
+def singleton_commands() -> list[Command]:
+    """Return the writes of a singleton that is active on m2, after a kill at its limit on m1."""
+    killed = RecordRun("mail", "old", "m1", CURRENT, exit_code=137, failure=memory_failure("500M"))
+    key = f"/{singleton_key('mail')}"
+    return [
+        replace(DECLARATIONS, workers={"mail": DeclaredWorker(singleton=True)}),
+        Attach("session", "elsewhere", 600_000, 600_000),
+        killed,
+        *(RecordRun("mail", machine, machine, CURRENT, "session") for machine in ("m1", "m2")),
+        OpenLockSession("/lock", holder_name("mail", "m2"), "m2", 0, "release", 0, key=key),
+    ]
 
 
 async def store_record(server: Server, record: ApplicationRecord) -> None:

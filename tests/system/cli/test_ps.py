@@ -15,6 +15,7 @@ from tests.support.applications import (
     api_replica,
     placed,
     shop,
+    singleton_commands,
     store_record,
 )
 from tests.support.nodes import server_in_thread
@@ -74,3 +75,20 @@ def test_unknown_application_is_an_error(cli: Cli, address: str) -> None:
 
     assert result.code != 0
     assert "no record of 'shpo'" in result.err
+
+
+def test_commands_show_which_replica_of_a_singleton_is_active(cli: Cli) -> None:
+    cli.env["COLUMNS"] = "200"
+    with server_in_thread() as node:
+        node.submit(node.server.registry.write(singleton_commands())).result()
+        node.submit(store_record(node.server, shop(placed("mail", "m1", "m2")))).result()
+
+        def shown(*arguments: str) -> str:
+            text = cli.show(*arguments, server=node.server.native_address).out
+            return " ".join(re.sub(r"\x1b\[[\d;]*m", "", text).split())
+
+        rows = shown("ps")
+        assert re.search(r"m1 mail .* 1 standby standby .* m2 mail .* 1 active running", rows)
+        assert "mail on m1: It exceeded its memory limit of 500M" in rows
+        assert "m2 (active), m1 (standby)" in shown("list", "workers")
+        assert f"m2 {CURRENT} active" in shown("describe", "mail")

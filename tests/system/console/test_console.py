@@ -18,6 +18,7 @@ from tests.support.applications import (
     api_replica,
     placed,
     shop,
+    singleton_commands,
     store_record,
 )
 from tests.support.browser import VIEWS, chromium, demo, faults_of, launched
@@ -277,6 +278,20 @@ def test_applications_show_what_should_run_and_what_does() -> None:
         for width in 1400, 700, 390:
             page.set_viewport_size({"width": width, "height": 800})
             assert faults_of(page) == [], width
+
+
+def test_singleton_shows_its_active_replica_and_its_standbys() -> None:
+    with server_in_thread() as node, chromium() as page:
+        node.submit(node.server.registry.write(singleton_commands())).result()
+        node.submit(store_record(node.server, shop(placed("mail", "m1", "m2")))).result()
+
+        page.goto(f"http://{node.server.http_address}/")
+        expect(page.get_by_role("row", name="mail")).to_contain_text("m2 (active), m1 (standby)")
+
+        page.get_by_role("link", name="Applications").click()
+        expect(page.locator("tbody tr")).to_contain_text(["1 standbystandby", "1 activerunning"])
+        expect(page.locator("tbody .badge.good")).to_have_count(1)
+        expect(page.get_by_text("exceeded its memory limit of 500M")).to_be_visible()
 
 
 def test_overview_begins_with_the_problems_and_cuts_no_note() -> None:
