@@ -23,6 +23,7 @@ from typing import Any
 import httpx2
 import pytest
 from dnslib import DNSRecord
+from msgspec.structs import replace
 
 import waypost
 from tests.support.applications import CURRENT, OLD, api_replica, placed, shop
@@ -435,6 +436,31 @@ def hang_a_scheduled_job(lab: Lab) -> Iterator[NodeProcess]:
     yield node
     (lab.folder / "repaired").touch()
     assert job.wait().code == 0
+
+
+# Runs the node whose command follows, without the five minutes that a run may be late.
+_IMPATIENT_NODE = """
+import runpy, sys
+from waypost._server.features.applications import missed_runs
+missed_runs.MISSED_MS = missed_runs._WRITE_DELAY_MS = 0
+del sys.argv[1 : sys.argv.index("serve")]
+runpy.run_module("waypost", run_name="__main__")
+"""
+
+
+@causes("JobMissed", "error")
+def record_a_job_without_its_timer(lab: Lab) -> Iterator[NodeProcess]:
+    lab.environment = lambda _: (sys.executable, "-c", _IMPATIENT_NODE)
+    node, _ = _declare(lab, 'source = "shop"\n[jobs.backup]\ncommand = "true"\nschedule = "daily"')
+    job = placed("backup", "m1", is_scheduled=True)
+    timer = replace(job.machines["m1"], due_in_ms=1_000, gap_ms=1_000)
+    record = shop(replace(job, machines={"m1": timer}))
+    write = write_application(node.address, record, after=0, departures=())
+    with ThreadPoolExecutor() as pool:  # The browser's event loop runs in this thread.
+        pool.submit(asyncio.run, write).result()
+    yield node
+    (lab.folder / "programs.toml").write_text('source = "shop"')
+    assert lab.run(node, "apply", "--prune", str(lab.folder / "programs.toml"))[0] == 0
 
 
 def _deploy_api(lab: Lab) -> NodeProcess:

@@ -25,6 +25,7 @@ WITH_OWN_METRIC = {"ServiceDown", "ServiceDegraded", "CallsFailing", "AgentDown"
 WITH_OWN_METRIC |= {"WorkerDown", "WorkerDegraded", "JobFailed", "JobOverdue"}
 """The kinds whose alerts do not select a metric by its label ``kind``."""
 NOT_ABOUT_THE_CLUSTER = {
+    "JobMissed",
     "MountLost",
     *WITH_OWN_METRIC,
     "LoginFailing",

@@ -142,6 +142,10 @@ def _shows_all(_name: str) -> bool:
     return True
 
 
+def _is_not_in(names: Container[str], name: str) -> bool:
+    return name not in names
+
+
 class Problems:
     """Collects the problems of a node, and logs when each one begins and ends.
 
@@ -268,7 +272,7 @@ class Problems:
                 problems += singles
                 named |= names
                 yield
-                others = self.current(shows=lambda name, named=named: name not in named)
+                others = self.current(shows=partial(_is_not_in, named))
                 page = [problem for problem in others if problem.kind == kind]
             problems += page
         return by_severity(problems)

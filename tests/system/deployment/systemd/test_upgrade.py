@@ -136,6 +136,8 @@ def test_upgrade_fails_no_call_and_repeats_no_job(commit: str, tmp_path: Path) -
 
         m1.run("waypost cluster upgrade")
         use_build(m1, _NEW)
+        refused = m1.attempt("waypost serve --install --notify-url-file /dev/null")
+        assert "needs cluster version 4" in refused.out + refused.err
         await_calls(m1)
         output = m1.run("waypost deploy /srv/shop/r1")
         assert (output.count(": unchanged"), output.count(": done before")) == (4, 2), output
