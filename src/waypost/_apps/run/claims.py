@@ -20,6 +20,7 @@ from typing import Any, Final
 from waypost._apps.file.schedules import next_times
 from waypost._base.os.boot_clock import boot_clock_s
 from waypost._base.protocol.access.addresses import Address
+from waypost._base.protocol.access.connection_string import ConnectionString
 from waypost._base.protocol.native import wire
 from waypost._client.blocking import current_core
 from waypost._client.link.connection import ClientOrigin, open_connection
@@ -57,15 +58,17 @@ class _NodeClocks:
 
             nodes = current_core(self._registry).channel.identity.registry
             if nodes is not None and len(status.members) > 1:
-                origin = ClientOrigin(nodes)
-                await asyncio.gather(*(self._ask(node, origin) for node in known_addresses(nodes)))
+                await asyncio.gather(*(self._ask(node, nodes) for node in known_addresses(nodes)))
 
         return [boot_clock_s() + offset_s for offset_s in self._offsets_s.values()]
 
-    async def _ask(self, address: Address, origin: ClientOrigin) -> None:
+    async def _ask(self, address: Address, nodes: ConnectionString) -> None:
+        is_remembered = address not in nodes.addresses
         with suppress(TimeoutError, WaypostError):
             async with asyncio.timeout(_CLOCK_S):
-                connection = await open_connection(address, _CLOCK_S, origin, is_remembered=True)
+                connection = await open_connection(
+                    address, _CLOCK_S, ClientOrigin(nodes), is_remembered=is_remembered
+                )
                 try:
                     self._note(wire.decode_status(await connection.request(wire.STATUS, b"")))
                 finally:
