@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from tests.virtual.world import Process
+    from tests.virtual.world import Process, VirtualWorld
 
 _BOOTED_NS: Final = 1_790_000_000 * 10**9
 """The Unix time at which the monotonic clock was 0. A fixed date keeps runs repeatable."""
@@ -31,20 +31,20 @@ def install() -> None:
     early = [name for name in ("waypost._client", "waypost._server") if name in sys.modules]
     assert not early, f"{early[0]} has bound the real clocks. Import tests.virtual before it."
     for name in ("monotonic", "perf_counter", "clock_gettime"):
-        _replace(name, lambda now_ns: now_ns / 1e9)
-        _replace(f"{name}_ns", int)
-    _replace("time", lambda now_ns: (_BOOTED_NS + now_ns) / 1e9)
-    _replace("time_ns", lambda now_ns: _BOOTED_NS + now_ns)
+        _replace(name, lambda world: world.now_ns / 1e9)
+        _replace(f"{name}_ns", lambda world: int(world.now_ns))
+    _replace("time", lambda world: (_BOOTED_NS + world.calendar_ns) / 1e9)
+    _replace("time_ns", lambda world: _BOOTED_NS + world.calendar_ns)
     for name in ("thread_time", "process_time"):
         _replace(name, lambda _: 0.0)
 
 
-def _replace(name: str, convert: Callable[[int], float]) -> None:
+def _replace(name: str, convert: Callable[[VirtualWorld], float]) -> None:
     real = getattr(time, name)
 
     def clock(*clock_id: int) -> float:
         process = running.process
-        return real(*clock_id) if process is None else convert(process.world.now_ns)
+        return real(*clock_id) if process is None else convert(process.world)
 
     # Like the built-in function, the clock must not become a method if a class stores it.
     setattr(time, name, staticmethod(clock))

@@ -134,6 +134,8 @@ class Deployment:
         """When the steps of a generated scenario end if no operation takes any time."""
         self.policy: PolicyName | None = None
         """The policy of the Python consumers that start from now on."""
+        self.node_options: dict[str, Any] = {}
+        """Further fields of the ``ServerConfig``, for ``start_cluster``."""
         self._tokens: dict[str, str] = {}
         self._unrotated: list[str] = []
         self._in_use_until_s: list[float] = []
@@ -184,6 +186,7 @@ class Deployment:
             with closing(EtcdClient(etcd.settings)) as client:
                 await init_registry(client, etcd.settings.prefix)
         for node in nodes:
+            node.options = self.node_options
             config = NodeConfig(
                 name=node.name, address=node.address, secret_file=str(secret), must_be_secured=True
             )

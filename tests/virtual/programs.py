@@ -7,6 +7,7 @@ consumer makes about one call per second to each service.
 import asyncio
 import json
 import math
+import re
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -103,6 +104,8 @@ class Node(Program):
         """Describe a node that serves ``apis``, or those of the test's marker."""
         super().__init__(name)
         self._apis = apis or enabled_apis()
+        self.options: dict[str, Any] = {}
+        """Further fields of the ``ServerConfig``."""
 
     @property
     def address(self) -> str:
@@ -124,7 +127,9 @@ class Node(Program):
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
         self.server = server = Server(
-            ServerConfig(node=self.config, host=self.ip, dns_port=8600, apis=self._apis),
+            ServerConfig(
+                node=self.config, host=self.ip, dns_port=8600, apis=self._apis, **self.options
+            ),
             on_fatal=lambda error: self.world.note(f"fails with {error!r}", is_error=True),
         )
         with without_principal():
@@ -209,6 +214,27 @@ class Issuer(Program):
             for subject in self._files:
                 self._issue(subject)
             await asyncio.sleep(LOGIN_S / 6)
+
+
+class Chat(Program):
+    """A webhook that keeps the text of each message. It writes its URL to ``url_file``."""
+
+    def __init__(self, url_file: Path) -> None:
+        super().__init__("chat")
+        self.url_file = url_file
+        self.texts: list[str] = []
+        url_file.write_text(f"http://{self.ip}/hook\n")
+
+    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        (length,) = re.findall(rb"content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))
+        self.texts.append(json.loads(await reader.readexactly(int(length)))["text"])
+        writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+        writer.close()
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[None]:
+        async with await asyncio.start_server(self._respond, self.ip, 80):
+            yield
 
 
 class Provider(Program):

@@ -49,6 +49,7 @@ class VirtualWorld:
         errors: The unhandled or logged exceptions of all processes but the main one.
         starvation_s: For each busy machine, how long a process waits for the CPU before an
             iteration of its loop, on average.
+        pace: How many times faster than the monotonic clock the calendar runs. See ``quiet_time``.
         digest: A hash of the time of every packet and loop iteration so far.
     """
 
@@ -57,6 +58,8 @@ class VirtualWorld:
         self.timeline: list[str] = []
         self.errors: list[str] = []
         self.starvation_s: dict[str, float] = {}
+        self.pace = 1
+        self._calendar_offset_ns = 0
         self.network = Network(self)
         self.processes: list[Process] = []
         self._events: list[tuple[int, int, Callable[[], object]]] = []
@@ -73,6 +76,15 @@ class VirtualWorld:
     @property
     def elapsed_s(self) -> float:
         return (self.now_ns - _START_NS) / 1e9
+
+    @property
+    def calendar_ns(self) -> int:
+        """The time that the wall clocks follow. It is ``now_ns`` unless the pace has changed."""
+        return self._calendar_offset_ns + self.pace * self.now_ns
+
+    def set_pace(self, pace: int) -> None:
+        self._calendar_offset_ns = self.calendar_ns - pace * self.now_ns
+        self.pace = pace
 
     def note(self, text: str, *, is_error: bool = False) -> None:
         """Add a line to the timeline, in the name of the running process."""
