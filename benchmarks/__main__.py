@@ -7,6 +7,8 @@ deployed  secured clusters compared with an earlier commit, etcd and Consul
 fleet     thousands of secured clients: their cost, the failure of a node, and learners
           (has its own options; see ``python -m benchmarks fleet --help``)
 quiet     three mostly idle nodes, single writes and a restart, compared with etcd
+notifications
+          the CPU time of idle nodes with and without --notify-url-file
 keys      puts, watches and a lock on three nodes, compared with etcd (requires Go)
 capacity  the CPU time and memory of an instance, a request, a watch and a check on a secured node
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
@@ -54,6 +56,7 @@ NAMES = (
     "deployed",
     "fleet",
     "quiet",
+    "notifications",
     "keys",
     "capacity",
     "etcd",

@@ -15,6 +15,7 @@ from benchmarks import (
     hosting,
     keys,
     load,
+    notifications,
     overload,
     quiet,
     servers,
@@ -91,6 +92,10 @@ def _dns(rounds: int) -> Pages:
 
 def _quiet(rounds: int) -> Pages:
     return {RESULTS: format_comparison(*quiet.measure(ETCD, _etcd_name(), rounds))[0]}
+
+
+def _notifications(rounds: int) -> Pages:
+    return {RESULTS: format_comparison(*notifications.measure(rounds))[0]}
 
 
 def _keys(rounds: int) -> Pages:
@@ -193,6 +198,7 @@ SECTIONS: dict[str, tuple[Callable[[int], Pages], int]] = {
     "native": (_native, 3),
     "dns": (_dns, 5),
     "quiet": (_quiet, 5),
+    "notifications": (_notifications, 3),
     "keys": (_keys, 5),
     "fleet": (_fleet, 3),
     "capacity": (_capacity, 3),
