@@ -108,7 +108,7 @@ def _register(server: Server, services: int, port: int) -> None:
         numbers = range(first, min(first + BATCH_ITEMS_MAX, services))
         items = [instance | {"service": f"s{number}"} for number in numbers]
         server.endpoint.request("POST", "/api/v1/batch", json.dumps({"items": items}))
-        server.endpoint.request("GET", f"/api/v1/services/s{numbers[-1]}/instances/i")
+        server.endpoint.request("GET", f"/api/v1/services/s{numbers[-1]}")  # Fails if refused.
 
 
 def _require_delivery(server: Server, chat: _Chat) -> None:
