@@ -52,5 +52,5 @@ async def wait_quietly(until_s: float) -> None:
 async def _sleep(delay_s: float) -> None:
     world = current_world()
     until_s = time.time() + delay_s
-    while (left_s := until_s - time.time()) > 0.001:  # noqa: ASYNC110
+    while (left_s := until_s - time.time()) > 0.001:
         await asyncio.sleep(min(left_s / world.pace, _STEP_S))
