@@ -115,7 +115,7 @@ def _require_delivery(server: Server, chat: _Chat) -> None:
     """Raise if the URL does not work, because such a node does less work."""
     options = server.nodes[0].options
     secret_file = options[options.index("--secret-file") + 1]
-    command = sys.executable, "-m", "waypost", "doctor", "--notify", "--server", server.native
+    command = sys.executable, "-m", "waypost", "doctor", "--notify", "--cluster", server.native
     done = subprocess.run(
         [*command, "--secret-file", secret_file], capture_output=True, text=True, check=False
     )
