@@ -13,7 +13,8 @@ from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Etcd, Node, Program
 from tests.virtual.verdict import Finding
 from waypost._base.protocol.access.key_names import full_key
-from waypost._base.protocol.native.commands import CloseLockSession, DropKey
+from waypost._base.protocol.native.commands import CloseLockSession, DropKey, Refused
+from waypost._server.registry.auth.principals import OperatorPrincipal, using_principal
 from waypost.errors import WaypostError
 
 ENGINES: Final = ("raft", "paxos", "etcd")
@@ -199,6 +200,8 @@ async def _end_lock(deployment: Deployment, node: Node, operation: str) -> None:
     """Write what Consul's API writes for an operator."""
     if pair := node.server.node.catalog.keys.find(key := full_key(LOCK, "")):
         command = DropKey(key) if operation == "delete the key" else CloseLockSession(pair.holder)
-        with suppress(WaypostError):
-            await node.server.registry.write_as_node([command])
+        operator = OperatorPrincipal(node.server.node.writes)
+        with suppress(WaypostError), using_principal(operator):
+            done = await node.server.registry.write([command])
+            assert not isinstance(done.outcomes[0], Refused), done
             deployment.counts["forced_ends"] += 1

@@ -314,6 +314,7 @@ MAY_READ_UNFILTERED = {
     "consul/call.py": "the revision of the client's own grants",
     "nacos/app.py": "logins, and the default view",
     "nacos/client_instances.py": "the client's own sessions and standby registrations",
+    "nacos/configs.py": "the cluster version",
     "nacos/connected_client.py": "the auth mode",
     "nacos/connected_clients.py": "the shared view, which checks the principal of each read",
     "nacos/host_finder.py": "conflicts between writes",
@@ -328,6 +329,7 @@ MAY_READ_UNFILTERED = {
     "native/watches.py": "the client's own session, and the statistics of consumers",
     "rest/call.py": "the roles of the services that a stream receives through its own view",
     "rest/handlers.py": "whether a name that its own view shows is a worker or a job",
+    "rest/keys.py": "the cluster version, and which kind of client holds a key that its view shows",
 }
 
 
