@@ -178,7 +178,9 @@ class Installation:
     def local_spec(self, name: str) -> LocalSpec:
         """Return a program's settings, with the state of its user and its folders here."""
         has_data_folder = self._files.exists(units.data_folder(self._files.account(name)))
-        spec = local_spec_of(self._release, name, has_data_folder=has_data_folder)
+        accepted = self._files.accepted().get(name)
+        saved = self.state.saved_file(name, accepted.version, "toml") if accepted else None
+        spec = local_spec_of(self._release, name, has_data_folder=has_data_folder, saved_file=saved)
         program = self._release.programs[name]
         needs_common_zone = program.is_singleton and timers.is_in_local_time(program.times)
         return replace(

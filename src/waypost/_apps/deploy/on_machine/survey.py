@@ -31,6 +31,7 @@ from waypost._apps.deploy.messages import (
 )
 from waypost._apps.deploy.on_machine import env_files, neighbors
 from waypost._apps.deploy.on_machine.digests import digest_of, earlier_digests_of, scripts_of
+from waypost._apps.deploy.on_machine.entry_order import in_saved_order
 from waypost._apps.deploy.on_machine.search_paths import python_folder_of, search_path_of
 from waypost._apps.deploy.on_machine.tool_settings import tool_variables
 from waypost._apps.deploy.on_machine.unit_files import UnitFiles
@@ -208,9 +209,14 @@ def variables_of(
     return variables | tool_variables("program", folder, cache)
 
 
-def local_spec_of(release: ReleaseFolder, name: str, *, has_data_folder: bool) -> LocalSpec:
-    """Describe a program that the file places on this machine."""
+def local_spec_of(
+    release: ReleaseFolder, name: str, *, has_data_folder: bool, saved_file: Path | None = None
+) -> LocalSpec:
+    """Describe a program on this machine. ``saved_file`` defines its accepted version, if any."""
     program = release.programs[name]
+    if saved_file is not None:
+        program = in_saved_order(program, saved_file)
+
     label = program.options.get("version") or release.path.name
     changes_ns = [path.stat().st_ctime_ns for path in scripts_of(program, release.path)]
 
