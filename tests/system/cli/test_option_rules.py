@@ -15,6 +15,7 @@ from waypost._cli.option_rules import RULES, names_of, rules_of
 # object that it changes already exists. Give it a rule if some other option can make it useless.
 REVIEWED = """
 serve: --config --name --host --port --http-port --insecure --cluster --join
+    --notify-url-file
     --learner --engine --advertise --backup-dir --backup-every --dns-port --dns-ttl --dns-forward
     --datacenter --site --domain --keys-max --without --public-name --https-port
     --silent-hold --shut-out --install --secured --in-memory
@@ -77,7 +78,7 @@ snapshot restore: --name --revoke-all
 snapshot save: --stale
 sync: --from --to --both-ways --service --hold --dry-run --from-token-file --to-token-file --from-ca
     --to-ca --ready-file --verbose
-doctor: --bundle --cluster
+doctor: --bundle --cluster --notify
 xds-bootstrap: --language --zone --tls --namespace
 """
 COMMON = {"--namespace", "--server", "--data-dir", "--secret-file", "--json"}

@@ -452,15 +452,18 @@ runpy.run_module("waypost", run_name="__main__")
 def record_a_job_without_its_timer(lab: Lab) -> Iterator[NodeProcess]:
     lab.environment = lambda _: (sys.executable, "-c", _IMPATIENT_NODE)
     node, _ = _declare(lab, 'source = "shop"\n[jobs.backup]\ncommand = "true"\nschedule = "daily"')
-    job = placed("backup", "m1", is_scheduled=True)
-    timer = replace(job.machines["m1"], due_in_ms=1_000, gap_ms=1_000)
-    record = shop(replace(job, machines={"m1": timer}))
-    write = write_application(node.address, record, after=0, departures=())
-    with ThreadPoolExecutor() as pool:  # The browser's event loop runs in this thread.
-        pool.submit(asyncio.run, write).result()
+
+    def record(deploy: int, replicas: int) -> None:
+        job = placed("backup", "m1", replicas=replicas, is_scheduled=True)
+        timer = replace(job.machines["m1"], due_in_ms=1_000, gap_ms=1_000, deploy=deploy)
+        wanted = shop(replace(job, machines={"m1": timer}), deploy=deploy)
+        write = write_application(node.address, wanted, after=deploy - 1, departures=())
+        with ThreadPoolExecutor() as pool:  # The browser's event loop runs in this thread.
+            pool.submit(asyncio.run, write).result()
+
+    record(1, replicas=1)
     yield node
-    (lab.folder / "programs.toml").write_text('source = "shop"')
-    assert lab.run(node, "apply", "--prune", str(lab.folder / "programs.toml"))[0] == 0
+    record(2, replicas=0)  # This pauses the job.
 
 
 def _deploy_api(lab: Lab) -> NodeProcess:

@@ -145,6 +145,22 @@ async def test_failed_delivery_is_a_problem_and_loses_nothing(
     assert node.failures() == []
 
 
+@pytest.mark.outside_gate("Three nodes need long for several virtual minutes.")
+async def test_another_node_sends_if_the_sender_cannot_reach_the_chat(
+    deployment: Deployment, chat: Chat
+) -> None:
+    chat.subscribers = "ab"
+    await deployment.start_cluster()
+    first, second, _ = deployment.nodes
+    await deployment.restart(second)  # The first node has now run longest.
+    deployment.world.network.cut([first.machine], [chat.machine])
+    await declare(deployment, "orders")
+    await advance(200)
+
+    assert chat.take() == [["ServiceDown (orders)"]]
+    assert first.failures() == second.failures()
+
+
 async def test_problem_without_a_delay_is_sent_if_it_ends_between_two_rounds(
     deployment: Deployment, chat: Chat
 ) -> None:

@@ -42,7 +42,7 @@ from waypost._client.admin import CHANGE_S, CONNECT_S
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost._client.settings.extras import require_server
 from waypost._server.pki.private_files import replace_private
-from waypost.errors import Denied, TimedOut, Unauthenticated, Unavailable, WaypostError
+from waypost.errors import Denied, Invalid, TimedOut, Unauthenticated, Unavailable, WaypostError
 
 # The timeout for fetching a node's part. It is long, because an overloaded node is of most
 # interest.
@@ -193,10 +193,12 @@ async def _test_notifications(
     for address in addresses:
         try:
             connection = await open_connection(address, CONNECT_S, ClientOrigin(registry))
+            body = await _inspect(connection, wire.Inspect("notify_test"), CHANGE_S)
         except Unavailable as error:
             whys.append(sentence(error.message))
+        except Invalid:
+            whys.append(f"The node at {address} is too old to send a test. Upgrade it.")
         else:
-            body = await _inspect(connection, wire.Inspect("notify_test"), CHANGE_S)
             return msgspec.json.decode(body, type=list[NotifyTest])
     raise Unavailable(" ".join(whys))
 

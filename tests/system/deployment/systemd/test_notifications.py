@@ -29,13 +29,14 @@ def test_url_is_kept_and_can_change_without_a_restart(tmp_path: Path) -> None:
         assert "NotificationsFailing" in m1.attempt("waypost status --json").out
         process = m1.run(MAIN_PID)
 
-        m1.write("/root/chat.py", CHAT)
-        m1.run(f"systemd-run --unit chat $(readlink /proc/{process}/exe) /root/chat.py")
+        m1.write("/srv/chat/chat.py", CHAT)
+        m1.run(f"systemd-run --unit chat $(readlink /proc/{process}/exe) /srv/chat/chat.py")
         m1.run("umask 077; echo http://127.0.0.1:7999/hush >/root/url")
         m1.run("waypost serve --install --notify-url-file /root/url && rm /root/url")
         m1.run("waypost serve --install")
 
-        poll_until(lambda: m1.attempt("waypost doctor --notify").code == 0)
+        poll_until(lambda: "7999" in m1.run("ss --listening --tcp --numeric"))
+        m1.run("waypost doctor --notify")
         assert m1.run(MAIN_PID) == process
         assert m1.run("stat -c '%a %U %G' /etc/waypost/notify-url") == "640 root waypost"
         assert "hush" not in m1.run("journalctl -u waypost; cat /etc/waypost/waypost.toml")
