@@ -33,7 +33,12 @@ from waypost._apps.run.standing import may_start
 from waypost._apps.run.trigger import is_started_by_hand
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.native.locks import LOCK_TTL_S
-from waypost._base.protocol.native.programs import LOST_LOCK, holder_name, singleton_key
+from waypost._base.protocol.native.programs import (
+    LOST_LOCK,
+    LOST_LOCK_CODE,
+    holder_name,
+    singleton_key,
+)
 from waypost._client.blocking import current_core
 from waypost._client.connect import connect
 from waypost._client.keys.lock_attempt import LockAttempt
@@ -41,9 +46,6 @@ from waypost._client.registry import Registry
 from waypost._client.settings.options import connect_options
 from waypost._client.settings.variables import REGISTER_VARIABLE
 from waypost.errors import Invalid, KeyChanged, LockLost, WaypostError
-
-# The exit code for `LockLost`, as of `waypost lock`.
-_LOCK_LOST: Final = 76
 
 # The pause after an error. A standby that is refused must cost the registry little.
 _RETRY_S: Final = 2.0
@@ -127,8 +129,8 @@ class Singleton:
             return await self._end_wait()
         if loss is not None:
             warn(f"The {self._entry.kind} {self._entry.name} {LOST_LOCK}. {loss.message}")
-            await self._recorder.end(_LOCK_LOST, LOST_LOCK)
-            return _LOCK_LOST
+            await self._recorder.end(LOST_LOCK_CODE, LOST_LOCK)
+            return LOST_LOCK_CODE
 
         if self._program is None:
             assert self._error is not None

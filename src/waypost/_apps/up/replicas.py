@@ -17,11 +17,10 @@ from waypost._apps.up.program_output import ProgramOutput
 from waypost._apps.up.standby import Standby
 from waypost._apps.up.workspace import Workspace
 from waypost._base.os import signals
+from waypost._base.protocol.native.programs import LOST_LOCK_CODE
 
 # On a terminal, a program such as git would start a pager, which waits for a key forever.
 _NO_PAGER: Final = {"PAGER": "cat", "GIT_PAGER": "cat"}
-
-_LOCK_LOST: Final = 76  # The exit code of `waypost run` for a singleton that has lost its lock.
 
 
 class Replica:
@@ -76,7 +75,7 @@ class Replica:
     def has_lost_lock(self) -> bool:
         """Whether the process is a singleton worker's, and has ended to make way for a new one."""
         is_singleton_worker = self.program.is_singleton and self.program.kind == "worker"
-        return is_singleton_worker and self.status == _LOCK_LOST
+        return is_singleton_worker and self.status == LOST_LOCK_CODE
 
     @property
     def is_overdue(self) -> bool:

@@ -56,11 +56,10 @@ from waypost._base.os.machine_id import machine_id
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.exact_version import exact_version
 from waypost._base.protocol.native.applications import Confirmation, environment_of
-from waypost._base.protocol.native.programs import KILLED_AT_STOP, LOST_LOCK
+from waypost._base.protocol.native.programs import KILLED_AT_STOP, LOST_LOCK, LOST_LOCK_CODE
 
 _NAMED_FILES_MAX: Final = 10
 _REFUSAL_CODES: Final = 4, 64, 74, 126, 127  # How 'waypost run' exits after an error of its own
-_LOST_LOCK_CODE: Final = 76
 
 
 class _Candidate(NamedTuple):
@@ -783,7 +782,7 @@ def _reminders(text: str) -> Generator[None]:
 
 def _ending_of(program: LocalProgram, state: UnitState) -> str:
     """Describe the end of a trial, with the key of the program's table that has caused it."""
-    if program.is_singleton and state.exit_code == _LOST_LOCK_CODE:
+    if program.is_singleton and state.exit_code == LOST_LOCK_CODE:
         return LOST_LOCK
     timeout = program.timeout_ending(state.exit_code, state.uptime_s)
     return timeout or memory_limits.with_limit(state.ending, program)

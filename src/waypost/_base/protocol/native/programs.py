@@ -11,6 +11,7 @@ REPLICAS_MAX: Final = 100
 KILLED_AT_STOP: Final = "was killed, because it had not stopped within its drain"
 # The failure of a singleton that `waypost run` has stopped to keep it single. It is no crash.
 LOST_LOCK: Final = "was stopped, because it had lost its lock"
+LOST_LOCK_CODE: Final = 76  # The exit code of `waypost run` then, as of `waypost lock`.
 
 _OVER_MEMORY: Final = "exceeded its memory limit"
 MEMORY_ADVICE: Final = "Raise its memory in the file and deploy, or make it use less."
