@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.systemd_machines import booted
+from tests.support.systemd_machines import PYTHON, booted
 from tests.system.deployment.systemd.stacks import django
 from tests.system.deployment.systemd.stacks.django import GUIDE, Visitor
 from tests.system.deployment.systemd.stacks.site import PROJECT, Site
@@ -22,6 +22,19 @@ from django.db import models
 
 class Note(models.Model):
     author = models.ForeignKey("auth.User", models.CASCADE)
+"""
+CHAT = """
+from http.server import BaseHTTPRequestHandler, HTTPServer
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        print(self.rfile.read(int(self.headers["Content-Length"])).decode())
+        self.send_response(200)
+        self.end_headers()
+
+server = HTTPServer(("127.0.0.1", 8098), Handler)
+print()
+server.serve_forever()
 """
 TIME_ZONES = "PYTHONTZPATH=/usr/share/zoneinfo"
 SHELL = "waypost exec web {options} -- python manage.py shell -v 0 -c '{code}'"
@@ -76,6 +89,22 @@ def test_recipe_runs_under_up(sites: tuple[Site, Site]) -> None:
         command.wait()
 
     assert "Create model Note" in site.run(f"{as_user} {make_migrations}")
+
+
+def test_failed_dump_reaches_the_chat(sites: tuple[Site, Site]) -> None:
+    site, _ = sites
+    site.write({"dump": "exit 1\n"})
+    site.run(commands("Deploy and release")[0])
+    site.machine.write("/srv/chat.py", CHAT)
+    site.machine.write("/srv/chat.url", "http://127.0.0.1:8098/hook\n", 0o600)
+
+    with site.machine.start(f"exec {PYTHON} -u /srv/chat.py") as chat:
+        chat.read_line()
+        site.run("; ".join(["cd /srv", *commands("Get notified"), "rm chat.url"]))
+        assert json.loads(chat.read_line())["text"]
+
+        site.run("! systemctl start --all --state=loaded 'shop-dump@*.service'")
+        chat.expect(lambda: "dump" in chat.out, "the failure is announced", timeout_s=180)
 
 
 def test_release_starts_as_fast_as_a_writable_folder(sites: tuple[Site, Site]) -> None:

@@ -27,16 +27,17 @@ pytestmark = [
 ]
 
 
-def copy_release(shop: Shop, name: str) -> Release:
+def copy_release(shop: Shop, name: str, api_keys: str = "") -> Release:
     """Copy a release, in which each machine has only its own secrets."""
     database = block(DATABASES, "Run PostgreSQL from the file", "toml")
     dump = block(GUIDE, "Dump a database every night", "toml")
     start = re.sub(r"/usr/lib/postgresql/\d+/bin", str(POSTGRES), DATABASES.files["start-postgres"])
+    callers = CALLERS.replace("[services.api.run]\n", f"[services.api.run]\n{api_keys}")
     release = Release(f"/srv/shop/{name}", {})
 
     for machine in shop.machines:
         machine.write(
-            f"{release.folder}/services.toml", f'source = "shop"\n{database}{dump}{CALLERS}'
+            f"{release.folder}/services.toml", f'source = "shop"\n{database}{dump}{callers}'
         )
         machine.write(f"{release.folder}/start-postgres", start)
         machine.write(f"{release.folder}/dump", GUIDE.files["dump"])
@@ -106,9 +107,7 @@ def test_limit_dump_and_cleanups(shop: Shop) -> None:
 def limit_memory(shop: Shop) -> None:
     """Check the units that get the limit. These machines may lack the controller to enforce it."""
     m2 = shop.machines[1]
-    m2.write(inline("/etc/systemd/system/shop-api@"), GUIDE.files["memory.conf"])
-    m2.run("systemctl daemon-reload")
-    shop.deploy(copy_release(shop, "r2"))
+    shop.deploy(copy_release(shop, "r2", block(GUIDE, "Limit a program's memory", "toml")))
 
     limit = "systemctl show -p MemoryMax --value"
     assert m2.run(f"{limit} 'shop-api@*'") == str(500 << 20)
