@@ -140,7 +140,7 @@ GROUPS: Final = {
             "waypost_program_state",
             "gauge",
             "1 for the state of a worker (running, absent, degraded or down) or of a job "
-            "(succeeded, failed, overdue or never ran). A paused one is absent.",
+            "(succeeded, failed, overdue, missed or never ran). A paused one is absent.",
             ("program", "kind", "state"),
         ),
         Definition(
