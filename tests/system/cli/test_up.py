@@ -531,7 +531,7 @@ def _beats(process: Process) -> list[int]:
     return [int(pid) for pid in re.findall(r"beating (\d+)", process.err)]
 
 
-def test_a_singleton_runs_and_stops_like_any_worker(up: Up) -> None:
+def test_singleton_runs_and_stops_like_any_worker(up: Up) -> None:
     process = up(SINGLETON)
     process.wait_for_event("ready")
     process.wait_for_stderr("beating")
@@ -543,7 +543,7 @@ def test_a_singleton_runs_and_stops_like_any_worker(up: Up) -> None:
 
 @pytest.mark.skipif(sys.platform == "win32", reason="A singleton has no lock there.")
 @pytest.mark.outside_gate("It waits until a lock has expired.")
-def test_a_singleton_starts_again_after_the_registry_has_slept(up: Up) -> None:
+def test_singleton_starts_again_after_the_registry_has_slept(up: Up) -> None:
     process = up(SINGLETON)
     process.wait_for_event("ready")
     process.wait_for_stderr("beating")

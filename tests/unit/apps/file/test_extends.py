@@ -40,7 +40,7 @@ def saved(folder: Path, text: str, name: str = "mail") -> FileProgram:
 @pytest.mark.parametrize(
     "others", ['replicas = 0\nmachines = ["a"]\nmemory = "1G"\nversion = "1"', 'only = "up"']
 )
-def test_the_table_equals_one_that_repeats_the_values(heading: str, others: str) -> None:
+def test_table_equals_one_that_repeats_the_values(heading: str, others: str) -> None:
     start = f'{WEB}{others}\n[{heading}]\ncommand = "mail"\n'
     extending = """
         extends = "web"
@@ -62,7 +62,7 @@ def test_the_table_equals_one_that_repeats_the_values(heading: str, others: str)
     assert tables[0] == tables[1]
 
 
-def test_a_chain_passes_on_everything_but_the_lock_of_a_singleton() -> None:
+def test_chain_passes_on_everything_but_the_lock_of_a_singleton() -> None:
     last = '[jobs.last]\nextends = "mail"\ncommand = "x"\ndirectory = "."\n'
     configuration = configuration_in(Path("a.toml"), f"{last}{WEB}{MAIL}singleton = true")
 
@@ -83,7 +83,7 @@ def test_own_and_inherited_variables_can_use_each_other(tmp_path: Path) -> None:
     assert program.directory == tmp_path / "site"
 
 
-def test_an_own_entry_replaces_one_in_the_other_table() -> None:
+def test_own_entry_replaces_one_in_the_other_table() -> None:
     own = 'env = { DB_HOST = "localhost", DB_PORT = 1 }\nupstreams = { MODE = "http://a.waypost" }'
     table = programs_in(WEB + MAIL + own)["mail"].table
 
@@ -91,7 +91,7 @@ def test_an_own_entry_replaces_one_in_the_other_table() -> None:
     assert list(table.env) == ["SECRET", "LABEL", "DB_HOST", "DB_PORT"]
 
 
-def test_a_program_gets_its_environments_secrets_and_only_those_that_it_inherits(
+def test_program_gets_its_environments_secrets_and_only_those_that_it_inherits(
     tmp_path: Path,
 ) -> None:
     (tmp_path / ".env").write_text("SECRET=production\nADMIN=production\n")
@@ -127,7 +127,7 @@ def test_inherited_calls_order_the_start_without_a_cycle() -> None:
     assert waits_for["api"] == {"db", "migrate"}
 
 
-def test_an_inherited_port_is_the_programs_own(tmp_path: Path) -> None:
+def test_inherited_port_is_the_programs_own(tmp_path: Path) -> None:
     text = f"""
         [services.web.run]
         command = "web"
@@ -146,7 +146,7 @@ def test_an_inherited_port_is_the_programs_own(tmp_path: Path) -> None:
         checked_program(saved(tmp_path, text), {}, {})
 
 
-def test_an_error_on_a_machine_names_the_first_table_of_a_chain(tmp_path: Path) -> None:
+def test_error_on_a_machine_names_the_first_table_of_a_chain(tmp_path: Path) -> None:
     last = '[jobs.last]\nextends = "mail"\ncommand = "x"\n'
     program = saved(tmp_path, WEB.replace('"site"', '"gone"') + MAIL + last, "last")
 
@@ -185,7 +185,7 @@ def chain(length: int) -> str:
     ],
     ids=lambda value: value[-30:],
 )
-def test_a_mistake_is_explained(text: str, message: str) -> None:
+def test_mistake_is_explained(text: str, message: str) -> None:
     with pytest.raises(Invalid) as raised:
         programs_in(text)
     assert message in raised.value.message

@@ -20,7 +20,7 @@ def test_all_units_are_powers_of_two(size: str) -> None:
     assert bytes_of(f'memory = "{size}"') == 2**29
 
 
-def test_a_program_has_no_limit_by_default() -> None:
+def test_program_has_no_limit_by_default() -> None:
     assert bytes_of("") is None
 
 
@@ -39,7 +39,7 @@ def test_a_program_has_no_limit_by_default() -> None:
         ('mem_limit = "1g"', 'Write memory = "500M"'),
     ],
 )
-def test_a_mistake_is_explained(line: str, message: str) -> None:
+def test_mistake_is_explained(line: str, message: str) -> None:
     with pytest.raises(Invalid) as raised:
         bytes_of(line)
     assert message in raised.value.message

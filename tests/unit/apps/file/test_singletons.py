@@ -22,7 +22,7 @@ def read(text: str) -> Configuration:
     return configuration_in(Path("a.toml"), text)
 
 
-def test_a_singleton_is_declared_and_exported() -> None:
+def test_singleton_is_declared_and_exported() -> None:
     entries = read(WORKER + JOB).entries
     assert entries["workers", "beat"].entry == DeclaredWorker(singleton=True)
     assert entries["jobs", "backup"].entry == DeclaredJob(singleton=True)
@@ -33,7 +33,7 @@ def test_a_singleton_is_declared_and_exported() -> None:
         assert not exported.programs
 
 
-def test_a_singleton_may_lock_its_own_key_in_its_namespace() -> None:
+def test_singleton_may_lock_its_own_key_in_its_namespace() -> None:
     staging = in_environment(read(f'namespace = "shop"\n{WORKER}'), "staging")
 
     grants = staging.entries["identities", "shop-staging.beat"].entry
@@ -46,7 +46,7 @@ def test_writing_the_default_changes_nothing() -> None:
     assert written == read(WORKER.replace("singleton = true", "")).programs["beat"]
 
 
-def test_a_singleton_needs_the_cluster_version_with_keys() -> None:
+def test_singleton_needs_the_cluster_version_with_keys() -> None:
     programs = read(WORKER).programs.values()
 
     check_keys_supported(programs, V4)
@@ -54,7 +54,7 @@ def test_a_singleton_needs_the_cluster_version_with_keys() -> None:
         check_keys_supported(programs, V4 - 1)
 
 
-def test_a_variable_can_pause_a_singleton_but_not_multiply_it() -> None:
+def test_variable_can_pause_a_singleton_but_not_multiply_it() -> None:
     program = read(f'{WORKER}replicas = "$N"').programs["beat"]
 
     assert on_this_machine(program, {"N": "0"}).replicas == 0
@@ -77,7 +77,7 @@ def test_a_variable_can_pause_a_singleton_but_not_multiply_it() -> None:
     ],
     ids=lambda value: value[-30:],
 )
-def test_a_mistake_is_explained(text: str, message: str) -> None:
+def test_mistake_is_explained(text: str, message: str) -> None:
     with pytest.raises(Invalid) as raised:
         read(text)
     assert message in raised.value.message

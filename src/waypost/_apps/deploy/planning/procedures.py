@@ -647,7 +647,8 @@ class Releaser:
             states = self._trial_states(step, batch)
             now_s = self._clock.now()
             if active and active != proving and now_s <= deadline_s:
-                proving, proved_s = active, now_s + STEADY_S
+                proving = active
+                proved_s = now_s + STEADY_S
 
             if active and active == proving:
                 if now_s >= proved_s and "waiting" not in states:
