@@ -9,7 +9,7 @@ from waypost.errors import Invalid, shortened
 # JSON Schema has no flag for ignoring the case.
 MEMORY_PATTERN: Final = r"^([0-9]{1,12}(?:\.[0-9]{1,12})?) ?([KMGkmg])[Ii]?[Bb]?$"
 
-_UNIT_BYTES: Final = {"K": 1 << 10, "M": 1 << 20, "G": 1 << 30}
+_UNIT_BYTES: Final = {"G": 1 << 30, "M": 1 << 20, "K": 1 << 10}
 
 # `waypost run` needs about 40M, and is inside the limit.
 _BYTES_MIN: Final = 64 << 20
@@ -38,3 +38,11 @@ def parse_memory(text: str) -> int:
     if size_bytes > _BYTES_MAX:
         raise Invalid(f"{shown} is too much. Remove the key for no limit.", field="memory")
     return size_bytes
+
+
+def memory_text(size_bytes: int) -> str:
+    """Return a limit in the largest unit that divides it, such as "500M"."""
+    for unit, unit_bytes in _UNIT_BYTES.items():
+        if size_bytes % unit_bytes == 0:
+            return f"{size_bytes // unit_bytes}{unit}"
+    return f"{size_bytes} bytes"

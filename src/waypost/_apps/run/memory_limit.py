@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final
 lazy import asyncio
 
+lazy from waypost._apps.file.memory import memory_text
 lazy from waypost._apps.run.child import GoesOn, Program, Start
 lazy from waypost._base.os.signals import is_ended_by
 lazy from waypost._base.os.terminal import warn
@@ -16,8 +17,6 @@ lazy from waypost._base.protocol.native.programs import memory_failure
 # The limit was reached, and a process was killed. The second one also counts the kills of a machine
 # that has run out of memory.
 _COUNTERS: Final = "oom", "oom_kill"
-
-_UNITS: Final = {"G": 2**30, "M": 2**20, "K": 2**10}
 
 
 def own_cgroup() -> Path | None:
@@ -56,7 +55,7 @@ class MemoryLimit:
         counts = zip(self._counts(), self._before, strict=True)
         has_killed = limit.isdecimal() and all(now > before for now, before in counts)
         if has_killed and is_ended_by(status, [signal.SIGKILL]):
-            return memory_failure(_size_text(int(limit)))
+            return memory_failure(memory_text(int(limit)))
         return ""
 
     def _explain(self, program: Program, ended: asyncio.Task[int]) -> None:
@@ -76,10 +75,3 @@ class MemoryLimit:
             return "" if self._cgroup is None else (self._cgroup / name).read_text()
         except OSError:
             return ""
-
-
-def _size_text(count: int) -> str:
-    for unit, size in _UNITS.items():
-        if count % size == 0:
-            return f"{count // size}{unit}"
-    return f"{count} bytes"
