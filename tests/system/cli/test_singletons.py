@@ -213,6 +213,21 @@ def test_without_a_valid_claim_the_times_count_from_the_deploy(
         assert job.wait().code == 0
 
 
+def test_job_fails_if_systemd_cannot_tell_whether_it_is_due(
+    cli: Cli, start: Start, node: Server
+) -> None:
+    analyze = cli.directory / "systemd-analyze"
+    analyze.write_text("#!/bin/sh\nexit 1\n")
+    analyze.chmod(0o755)
+
+    result = start("report", env={"PATH": f"{cli.directory}:{os.environ['PATH']}"}).wait()
+
+    assert (result.code, result.out) == (1, "")
+    (run,) = runs_of(node, "report")
+    assert "'systemd-analyze calendar' has failed" in run.failure
+    assert run.failure in result.err
+
+
 def test_run_by_hand_takes_the_lock_and_claims_no_time(
     start: Start, operator: BlockingRegistry
 ) -> None:

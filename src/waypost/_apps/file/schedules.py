@@ -4,6 +4,7 @@ Only systemd knows the whole syntax, so a deploy also asks it. The check works o
 refuses the characters that do not belong in a timer, and translates a line of crontab(5).
 """
 
+import os
 import re
 import subprocess
 from datetime import UTC, datetime
@@ -37,33 +38,43 @@ _NICKNAMES: Final = {
 _WEEKDAYS: Final = "Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"
 _MONTHS: Final = "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"
 
-# Matches a time in UTC, which has its own line on a machine in another zone.
-_ELAPSE: Final = re.compile(r"(?:Next elapse|Iter\S* #\d+|\(in UTC\)): \w+ ([\d-]+ [\d:]+) UTC")
+# Matches a local time, and the line with the same time in UTC. systemd omits that line if the zone
+# has no offset, whatever its name is.
+_ELAPSE: Final = re.compile(
+    r"(?:Next elapse|Iter\S* #\d+): \w+ ([\d-]+ [\d:]+).*(?:\n *\(in UTC\): \w+ ([\d-]+ [\d:]+))?"
+)
 
 # The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
 _ANALYZE_S: Final = 5.0
 
 
-def next_times(schedule: str, after_s: float, count: int = 1) -> list[int]:
-    """Ask systemd for the first ``count`` Unix times of a schedule that are later than ``after_s``.
-
-    The list is shorter if the schedule ends, and empty if it is invalid or systemd is missing.
-    """
-    options = f"--base-time=@{int(after_s)}", f"--iterations={count}"
+def systemd_analyze(*arguments: str) -> str:
+    """Return the plain output of that command, or "" if it is missing, fails or takes too long."""
     try:
-        analysis = subprocess.run(
-            ["systemd-analyze", "calendar", *options, "--", schedule],
+        return subprocess.check_output(
+            ["systemd-analyze", *arguments],
             stdin=subprocess.DEVNULL,
-            capture_output=True,
+            stderr=subprocess.DEVNULL,
+            env=os.environ | {"LC_ALL": "C", "SYSTEMD_COLORS": "0"},
             encoding="utf-8",
             errors="replace",
             timeout=_ANALYZE_S,
-            check=False,
         )
-    except OSError, subprocess.TimeoutExpired:
-        return []
+    except OSError, subprocess.SubprocessError:
+        return ""
 
-    times = (datetime.fromisoformat(text) for text in _ELAPSE.findall(analysis.stdout))
+
+def next_times(schedule: str, after_s: float, count: int = 1) -> list[int] | None:
+    """Ask systemd for the first ``count`` Unix times of a schedule that are later than ``after_s``.
+
+    The list is shorter if the schedule ends. Return None if systemd gives no answer.
+    """
+    options = f"--base-time=@{int(after_s)}", f"--iterations={count}"
+    output = systemd_analyze("calendar", *options, "--", schedule)
+
+    times = [datetime.fromisoformat(in_utc or local) for local, in_utc in _ELAPSE.findall(output)]
+    if not times and "Next elapse: never" not in output:
+        return None
     return [int(time.replace(tzinfo=UTC).timestamp()) for time in times]
 
 

@@ -43,6 +43,10 @@ class Skipped(Exception):
     """This machine must not run the job now. The message says why."""
 
 
+class UnknownTimes(Exception):
+    """systemd has not told the schedule's times, so a run may be due or not."""
+
+
 class _NodeClocks:
     """The clocks of all nodes that respond. The nearest one may be this machine's own."""
 
@@ -79,7 +83,10 @@ class _NodeClocks:
 
 
 class Claims:
-    """One run's view of its job's claims. Methods raise ``Skipped``, and the registry's errors."""
+    """One run's view of its job's claims.
+
+    Methods raise ``Skipped``, ``UnknownTimes`` and the registry's errors.
+    """
 
     def __init__(
         self, registry: Registry, key: str, schedule: str, run_id: str, confirmation: Path
@@ -118,9 +125,10 @@ class Claims:
 
         after_s = self._deployed_s if claimed_s is None else claimed_s
         times = await asyncio.to_thread(self._times_after, max(0, after_s))
+        if times is None:
+            raise UnknownTimes
         if not times:
-            self._times_after.cache_clear()
-            raise Skipped("'systemd-analyze calendar' gives no further time for its schedule.")
+            raise Skipped("Its schedule has no further time.")
         if times[0] > time.time():
             started = "" if claimed_s is None else f"A run has started at {_text(claimed_s)}. "
             raise Skipped(

@@ -24,7 +24,7 @@ from waypost._apps.run.child import (
     shell_exit_code,
     suspend_at,
 )
-from waypost._apps.run.claims import Claims, Skipped
+from waypost._apps.run.claims import Claims, Skipped, UnknownTimes
 from waypost._apps.run.dependencies import wait_for_services
 from waypost._apps.run.invocation import Invocation
 from waypost._apps.run.locked import LockedProgram
@@ -49,6 +49,8 @@ from waypost.errors import Invalid, KeyChanged, LockLost, WaypostError
 
 # The pause after an error. A standby that is refused must cost the registry little.
 _RETRY_S: Final = 2.0
+
+_UNKNOWN_TIMES: Final = "could not be run, because 'systemd-analyze calendar' has failed"
 
 
 def require_registry(invocation: Invocation) -> None:
@@ -98,6 +100,7 @@ class Singleton:
         self._stop: Stop = self.end
         self._stop_signal = 0  # The latest signal that `end` has got, or 0.
         self._is_active = False  # Whether the supervisor was told to start the program.
+        self._has_unknown_times = False
         self._program: Program | None = None
         self._error: OSError | None = None  # Why the program could not be started.
 
@@ -144,6 +147,12 @@ class Singleton:
         return await asyncio.to_thread(self._locked.finish, self._attempt)
 
     async def _end_wait(self) -> int:
+        if self._has_unknown_times:
+            warn(f"The job {self._entry.name} {_UNKNOWN_TIMES}. Try that command on this machine.")
+            self._recorder.open()
+            await self._recorder.end(None, _UNKNOWN_TIMES)
+            return 1
+
         if not self._is_job:
             await self._recorder.end(0, "")
         elif self._stop_signal and not self._invocation.is_deployed:
@@ -230,6 +239,9 @@ class Singleton:
                 return await self._try_turn(claims)
             except Skipped as skipped:
                 warn(f"The job {self._entry.name} is skipped on this machine. {skipped}")
+                return False
+            except UnknownTimes:
+                self._has_unknown_times = True
                 return False
             except KeyChanged, LockLost:  # Another machine may have had the lock meanwhile.
                 pass

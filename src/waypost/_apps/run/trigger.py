@@ -8,18 +8,16 @@ Invariant: Any doubt counts as the timer, because a run by hand does not check t
 
 import os
 import re
-import subprocess
 import time
 from pathlib import Path
 from typing import Final
 
-from waypost._apps.file.schedules import next_times
+from waypost._apps.file.schedules import next_times, systemd_analyze
 from waypost._base.os.cache_files import ELAPSE_FILE, replace_cache_file, unit_directory
 
 STAMPS: Final = Path("/var/lib/systemd/timers")
 
 _TRIGGER_VERSION: Final = 252
-_ANALYZE_S: Final = 5.0  # The limit for systemd-analyze, which needs milliseconds.
 
 
 def is_started_by_hand(schedule: str, stamps: Path = STAMPS) -> bool:
@@ -44,14 +42,9 @@ def is_started_by_hand(schedule: str, stamps: Path = STAMPS) -> bool:
 
     # An earlier run has handled this elapse, unless systemd has failed to touch the stamp since.
     times = next_times(schedule, elapsed_s)
-    return bool(times) and times[0] > time.time()
+    return times[0] > time.time() if times else False
 
 
 def _systemd_version() -> int:
-    try:
-        output = subprocess.check_output(["systemd-analyze", "--version"], timeout=_ANALYZE_S)
-    except OSError, subprocess.SubprocessError:
-        return 0
-
-    version = re.match(rb"systemd (\d+)", output)
+    version = re.match(r"systemd (\d+)", systemd_analyze("--version"))
     return int(version[1]) if version else 0

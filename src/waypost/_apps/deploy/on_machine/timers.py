@@ -46,7 +46,7 @@ def _longest_gap_s(schedule: str, times: list[int]) -> int:
     hourly = re.sub(r":\S*", ":00", schedule)
     daily = re.sub(r"\S*:\S*", "00:00", schedule)
     for coarser, regular_s in (hourly, _HOUR_S), (daily, _LONGEST_DAY_S):
-        coarse_gap_s = _gap_s(next_times(coarser, times[0], _SAMPLE))
+        coarse_gap_s = _gap_s(next_times(coarser, times[0], _SAMPLE) or [])
         if coarse_gap_s > regular_s:
             gap_s = max(gap_s, coarse_gap_s)
     return gap_s
