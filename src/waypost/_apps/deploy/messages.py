@@ -110,6 +110,10 @@ class LocalSpec(msgspec.Struct, frozen=True, kw_only=True):
     # The hash of the definition. It depends on secrets, so it must not be stored or shown.
     digest: str
 
+    # The hash with the entries in the order of this machine's accepted version, or "" if that order
+    # is the file's, or would mean something else. See ``entry_order``.
+    reordered_digest: str = ""
+
     # The hashes that format 1 may have computed for the same definition.
     earlier_digests: tuple[str, ...] = ()
 

@@ -1,7 +1,8 @@
 """Keeps a program's version if ``extends`` has only changed the order of its entries.
 
 The hash of a definition depends on the order of its tables and lists. A user who replaces repeated
-values with ``extends`` cannot choose that order, so the hash uses that of the accepted version.
+values with ``extends`` cannot choose that order, so a machine also reports the hash in the order of
+its accepted version. The plan uses that one only to keep the name of an installed version.
 """
 
 from itertools import pairwise

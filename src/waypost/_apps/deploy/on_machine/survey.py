@@ -214,8 +214,11 @@ def local_spec_of(
 ) -> LocalSpec:
     """Describe a program on this machine. ``saved_file`` defines its accepted version, if any."""
     program = release.programs[name]
-    if saved_file is not None:
-        program = in_saved_order(program, saved_file)
+    reordered = program if saved_file is None else in_saved_order(program, saved_file)
+
+    all_programs = release.configuration.programs
+    digest = digest_of(program, release.path, all_programs)
+    reordered_digest = digest_of(reordered, release.path, all_programs)
 
     label = program.options.get("version") or release.path.name
     changes_ns = [path.stat().st_ctime_ns for path in scripts_of(program, release.path)]
@@ -223,8 +226,9 @@ def local_spec_of(
     return LocalSpec(
         label=label_of(label),
         is_pinned="version" in program.options,
-        digest=digest_of(program, release.path, release.configuration.programs),
-        earlier_digests=earlier_digests_of(program, release.path),
+        digest=digest,
+        reordered_digest="" if reordered_digest == digest else reordered_digest,
+        earlier_digests=earlier_digests_of(reordered, release.path),
         scripts_changed_ns=max(changes_ns, default=0),
         replicas=program.replicas,
         stop_s=program.stop_s,

@@ -308,12 +308,15 @@ class _Planner:
         rejected = self.record.rejections.get(step.name, ())
         known = {restarts.original_of(version) for version in (*accepted, *rejected)}
 
-        versions = dict[str, str]()
-        for machine, local in self._local_specs(step.name).items():
-            versions[machine] = versioning.version_name(
-                local, key, known, revision=revision, relocations=relocations
-            )
-        return versions
+        # A restart saves the file's order of entries, so the version must get the name for that.
+        staying = set[str]()
+        if step.name not in self._options.restarted:
+            staying = {restarts.original_of(old.version) for old in step.old.values()}
+
+        specs = self._local_specs(step.name)
+        return versioning.version_names(
+            specs, key, known, staying, revision=revision, relocations=relocations
+        )
 
     def _is_uprooted(self, step: Step) -> bool:
         """Return True, with a warning, if a version would stay in a folder that was replaced."""

@@ -12,7 +12,7 @@ may have built its own. Changed code is noticed in one of two ways:
 
 import hashlib
 import hmac
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -41,8 +41,9 @@ def with_common_key(fleet: Fleet, record: ApplicationRecord) -> Fleet:
             for name in survey.accepted.keys() & survey.local.keys():
                 installed = restarts.original_of(survey.accepted[name].version)
                 relocations = record.programs[name].relocations if name in record.programs else 0
+                local = _reordered(survey.local[name])
                 if installed == version_name(
-                    survey.local[name], key, [installed], revision=revision, relocations=relocations
+                    local, key, [installed], revision=revision, relocations=relocations
                 ):
                     kept.append(survey.accepted[name].has_data)
 
@@ -52,6 +53,35 @@ def with_common_key(fleet: Fleet, record: ApplicationRecord) -> Fleet:
     key = fleet.surveys[max(fleet.trusted, key=rank)].version_key
     lead = replace(fleet.lead_survey, version_key=key)
     return fleet._replace(surveys=fleet.surveys | {next(iter(fleet.surveys)): lead})
+
+
+def version_names(
+    specs: Mapping[str, LocalSpec],
+    key: str,
+    known: Collection[str],
+    staying: Collection[str],
+    *,
+    revision: int,
+    relocations: int,
+) -> dict[str, str]:
+    """Return the name of a program's version on each machine, without a restart number.
+
+    If one machine finds that a definition is only another order of a version in ``staying``, all
+    machines with that definition use this name. A new machine has no earlier order to compare.
+    """
+
+    def name_of(local: LocalSpec) -> str:
+        return version_name(local, key, known, revision=revision, relocations=relocations)
+
+    kept = dict[str, str]()
+    for local in specs.values():
+        if local.reordered_digest and (name := name_of(_reordered(local))) in staying:
+            kept.setdefault(local.digest, name)
+    return {machine: kept.get(local.digest) or name_of(local) for machine, local in specs.items()}
+
+
+def _reordered(local: LocalSpec) -> LocalSpec:
+    return replace(local, digest=local.reordered_digest or local.digest)
 
 
 def version_name(

@@ -48,3 +48,30 @@ def test_another_value_restarts_the_program(fleet: Fleet, before: str) -> None:
     fleet.install("r2", EXTENDING)
 
     assert "start mail 1 m1" in fleet.events
+
+
+@pytest.mark.parametrize("key", ["", "singleton = true\n"], ids=["worker", "singleton"])
+def test_new_machine_gets_the_running_version(fleet: Fleet, key: str) -> None:
+    fleet.install("r1", REPEATING + key)
+    fleet.install("r2", EXTENDING + key)
+
+    widened = EXTENDING.replace('["m1"]\nextends', '["m1", "m2"]\nextends')
+    for release in "r3", "r4":
+        fleet.install(release, widened + key)
+        assert ("start mail 1 m2" in fleet.events) == (release == "r3")
+        assert "differs" not in fleet.output
+        assert not [event for event in fleet.events if event.endswith("mail 1 m1")]
+    assert "mail 1: unchanged." in fleet.output
+
+
+@pytest.mark.parametrize("is_restarted", [True, False], ids=["--restart", "another command"])
+def test_program_restarts_only_once(fleet: Fleet, is_restarted: bool) -> None:
+    text = EXTENDING if is_restarted else EXTENDING.replace('"true"', '"true again"')
+    fleet.install("r1", REPEATING)
+    fleet.install("r2", text)
+    if is_restarted:
+        assert fleet.deploy("r2", restart="mail")
+    assert "start mail 1 m1" in fleet.events
+
+    fleet.install("r3", text)
+    assert "mail 1: unchanged." in fleet.output
