@@ -46,8 +46,10 @@ async def survey_problems(node: Node, reports: NodeReports, entries: Collection[
     """Return the survey of all other problems. This node must have a quorum."""
     members = [member.name for member in node.peers.members()]
     by_node = dict[str, list[NodeProblem]]()
-    for report in await reports.gather("details", _OPERATOR, PEER_WAIT_S):
-        by_node[report.name] = _relevant(report.name, report.problems or [])
+    has_peers = any(name != node.name for name in members)
+    if has_peers:  # A single node saves a third of its round, because it needs no report.
+        for report in await reports.gather("details", _OPERATOR, PEER_WAIT_S):
+            by_node[report.name] = _relevant(report.name, report.problems or [])
 
     # All nodes summarize the same services and programs, so this node can name them for all.
     own = await in_slices(node.problems.itemized())
