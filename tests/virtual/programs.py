@@ -222,13 +222,16 @@ class Chat(Program):
     def __init__(self, url_file: Path) -> None:
         super().__init__("chat")
         self.url_file = url_file
+        self.status = 200
         self.texts: list[str] = []
         url_file.write_text(f"http://{self.ip}/hook\n")
 
     async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         (length,) = re.findall(rb"content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))
-        self.texts.append(json.loads(await reader.readexactly(int(length)))["text"])
-        writer.write(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")
+        body = json.loads(await reader.readexactly(int(length)))
+        if self.status == 200:
+            self.texts.append(body["text"])
+        writer.write(b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % self.status)
         writer.close()
 
     @asynccontextmanager

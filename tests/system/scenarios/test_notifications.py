@@ -1,10 +1,6 @@
 """A chat gets each problem and its end once, whatever happens to the nodes."""
 
-import asyncio
-import json
 import re
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -22,33 +18,15 @@ from waypost._server.config import ServerConfig
 pytestmark = pytest.mark.virtual_time
 
 
-class Chat(programs.Program):
+class Chat(programs.Chat):
     """A webhook. The nodes in ``subscribers`` have its URL."""
 
-    def __init__(self, url_file: Path) -> None:
-        super().__init__("chat")
-        self.subscribers = "abc"
-        self.status = 200
-        self._texts = list[str]()
-        url_file.write_text(f"http://{self.ip}/hook\n")
+    subscribers = "abc"
 
     def take(self) -> list[list[str]]:
         """Return the titles of the problems in each message since the last call."""
-        texts, self._texts = self._texts, []
+        texts, self.texts = self.texts, []
         return [re.findall(r"\n((?:Resolved )?\w+(?: \(.*?\))?)[:.,]", text) for text in texts]
-
-    async def _respond(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        (length,) = re.findall(rb"content-length: (\d+)", await reader.readuntil(b"\r\n\r\n"))
-        body = json.loads(await reader.readexactly(int(length)))
-        if self.status == 200:
-            self._texts.append(body["text"])
-        writer.write(b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % self.status)
-        writer.close()
-
-    @asynccontextmanager
-    async def _running(self) -> AsyncIterator[None]:
-        async with await asyncio.start_server(self._respond, self.ip, 80):
-            yield
 
 
 @pytest.fixture
