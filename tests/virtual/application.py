@@ -35,7 +35,7 @@ from waypost._base.protocol.native.applications import (
 from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest
 from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
-from waypost._base.protocol.native.programs import LOST_LOCK, singleton_key
+from waypost._base.protocol.native.programs import LOST_LOCK, LOST_LOCK_CODE, singleton_key
 from waypost._client.admin import request_configuration, write_application
 from waypost._client.lifecycle.settings import CONFIRM_S
 
@@ -165,7 +165,7 @@ class Unit(Program):
         if loss is None:
             await recorder.end(0, "")
         else:
-            await recorder.end(singleton._LOCK_LOST, LOST_LOCK)
+            await recorder.end(LOST_LOCK_CODE, LOST_LOCK)
 
     async def _work(self, stop: asyncio.Event) -> None:
         self.has_worked = True
