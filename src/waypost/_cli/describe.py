@@ -29,7 +29,6 @@ from waypost._base.protocol.native.diagnostics import (
     ServiceTraffic,
     TrafficFigures,
 )
-from waypost._base.protocol.native.programs import ProgramHealth
 from waypost._base.protocol.native.wire import Inspect
 from waypost._base.protocol.overrides import InstanceOverride
 from waypost._base.protocol.reports.statuses import FAILURES, STATUSES
@@ -44,7 +43,7 @@ from waypost._cli.overrides import override_text
 from waypost._client.lifecycle.settings import OTHER_PORTS_KEY
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of
-from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService, WaypostError
+from waypost.errors import Denied, NoInstance, UnknownRollout, UnknownService
 from waypost.model import Record, is_drained, is_pickable
 
 _ROWS_MAX: Final = 5  # The rows of each list. The whole description must fit on one screen.
@@ -93,8 +92,6 @@ async def describe(registry: waypost.Registry, name: str) -> int:
     status, route, version, instance and caller. It names the parts that the token may not see.
     When the output is piped, it prints one JSON object with the complete lists.
 
-    For a worker or a job, it shows the state and the recorded runs, such as a singleton's standbys.
-
     \b
     Exit codes: 0 success, even if the service is down, 1 the registry knows nothing of the service.
     """
@@ -107,11 +104,6 @@ async def describe(registry: waypost.Registry, name: str) -> int:
         or description.overrides
     )
     if health.state == "absent" and not is_known:
-        with suppress(WaypostError):  # As for a name at another site. That is no worker or job.
-            if programs := await core_of(registry).programs(name):
-                _print_program(programs[0])
-                return exits.OK
-
         raise UnknownService(
             f"The service {health.service!r} has no instances, declaration or history. Check the "
             "name with 'waypost list services'."
@@ -122,27 +114,6 @@ async def describe(registry: waypost.Registry, name: str) -> int:
     else:
         output.print_json(_as_json(description))
     return exits.OK
-
-
-def _print_program(program: ProgramHealth) -> None:
-    if not output.is_for_people():
-        output.print_json(program)
-        return
-
-    rows = list[list[str]]()
-    for run in program.runs:
-        state: str = run.state
-        if state == "running" and program.is_singleton:
-            state = "standby" if run.is_standby else "active"
-        time = output.time_text(run.time_ms)
-        rows.append([run.host, run.version or "-", state, time, run.failure or "-"])
-
-    kind = f"singleton {program.kind}" if program.is_singleton else program.kind
-    output.print_line(styled(program.name, "bold"), f"({kind})", program.label)
-    if program.why:
-        output.echo(program.why)
-    if rows:
-        output.print_table(("HOST", "VERSION", "STATE", "SINCE", "FAILURE"), rows)
 
 
 async def _records_of(registry: waypost.Registry, name: str) -> list[Record]:

@@ -161,7 +161,7 @@ def test_worker_is_listed_but_is_no_service(site: Site, monkeypatch: pytest.Monk
         assert "1, needs 2" in site.cli.show("list", "workers", server=server).out
         assert 'kind="worker",program="mail",state="degraded"} 1' in get("/metrics")
         assert "'mail' is a worker" in site.run("resolve", "mail").err
-        assert site.run("describe", "mail").json["kind"] == "worker"
+        assert site.run("describe", "mail").code == 1
         assert "is a worker" in get("/api/v1/services/mail")
         assert site.run("list", "services").json["services"] == []
         assert 'service="mail"' not in get("/metrics")

@@ -91,4 +91,3 @@ def test_commands_show_which_replica_of_a_singleton_is_active(cli: Cli) -> None:
         assert re.search(r"m1 mail .* 1 standby standby .* m2 mail .* 1 active running", rows)
         assert "mail on m1: It exceeded its memory limit of 500M" in rows
         assert "m2 (active), m1 (standby)" in shown("list", "workers")
-        assert f"m2 {CURRENT} active" in shown("describe", "mail")
