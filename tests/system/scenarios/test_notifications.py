@@ -10,7 +10,7 @@ from tests.virtual import programs
 from tests.virtual.deployment import Deployment, advance
 from waypost._base.protocol.native.commands import Apply
 from waypost._base.protocol.native.configuration import ConfigurationRequest
-from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.declarations import DeclaredService, DeclaredWorker
 from waypost._base.protocol.problems import NodeProblem
 from waypost._client.admin import request_configuration
 from waypost._server.config import ServerConfig
@@ -136,7 +136,41 @@ async def test_another_node_sends_if_the_sender_cannot_reach_the_chat(
     await advance(200)
 
     assert chat.take() == [["ServiceDown (orders)"]]
-    assert first.failures() == second.failures()
+    await advance(300)
+    assert chat.take() == [["NotificationsFailing (a)"]]
+
+
+async def test_node_ends_its_failure_after_another_has_delivered(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster()
+    chat.status = 500
+    await declare(deployment, "orders")
+    await advance(130)
+    chat.status = 200
+    await advance(60)
+
+    messages = chat.take()
+    assert messages[0] == ["ServiceDown (orders)"]
+    assert messages[1:] in ([[]], [[], []])  # The notes of the other nodes that have failed.
+    assert not any("not delivered" in str(node.failures()) for node in deployment.nodes)
+
+
+async def test_restarts_do_not_end_a_problem_with_a_long_grace(
+    deployment: Deployment, chat: Chat
+) -> None:
+    await deployment.start_cluster("a")
+    wanted = Apply("git", workers={"beat": DeclaredWorker(singleton=True)})
+    operator = deployment.operator_at(deployment.leader)
+    await request_configuration(operator, ConfigurationRequest("apply", wanted))
+    await advance(160)
+    assert chat.take() == [["WorkerDown (beat)"]]
+
+    for _ in range(3):
+        await deployment.restart(deployment.nodes[0])
+        await advance(50)
+    await advance(100)
+    assert chat.take() == []
 
 
 async def test_problem_without_a_delay_is_sent_if_it_ends_between_two_rounds(

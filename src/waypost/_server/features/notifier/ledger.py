@@ -46,6 +46,10 @@ class Entry(msgspec.Struct, frozen=True):
         return (self.absent_rounds - 1) * ROUND_S >= ENDED_S
 
     @property
+    def is_about_to_end(self) -> bool:
+        return self.absent_rounds * ROUND_S >= ENDED_S
+
+    @property
     def is_unsent(self) -> bool:
         return self.has_ended or (self.is_due and not self.is_announced)
 

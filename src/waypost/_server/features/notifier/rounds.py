@@ -39,6 +39,10 @@ LEDGERS_FILE: Final = "notified"
 # timed out may have posted the message.
 _RETRY_MAX_S: Final = 120
 
+# How long a node needs a quorum before it can tell that a problem of the clients has ended. Its
+# finders begin their graces again after a start or an outage, and the longest is a minute.
+_SETTLED_S: Final = 90
+
 
 class _Ledgers(NamedTuple):
     quorum: Ledger = Ledger()
@@ -78,7 +82,8 @@ class Notifier:
 
         self._was_chosen = False
         self._is_busy = False
-        self._failures = 0  # The failed attempts to deliver what is now unsent.
+        self._rounds_with_quorum = 0
+        self._failures = 0  # This node's failed attempts since its latest delivery.
         self._failure = ""
         self._retry_at_ns = 0
 
@@ -87,14 +92,19 @@ class Notifier:
     def attach(self) -> None:
         self._channel = self._node.peers.channel("notifier state", self._exchange)
         self._node.problems.add(self._problems)
+        self._node.on_tick.append(self._on_tick)
         self._reports.send_test = self._send_test
+
+    def _on_tick(self) -> None:
+        if self._node.is_cut_off:
+            self._rounds_with_quorum = 0
 
     def _problems(self) -> Iterator[NodeProblem]:
         message = self._destination.fault
         if self._failures and not message:
             message = (
                 f"A notification was not delivered. {self._failure} Check the URL in the file of "
-                "--notify-url-file, and the network."
+                "--notify-url-file, and the network. The node keeps trying."
             )
         if message:
             yield NodeProblem(
@@ -111,6 +121,7 @@ class Notifier:
 
     async def _take_part(self) -> None:
         await self._reload()
+        self._rounds_with_quorum += 1
 
         # One round is not enough, because a node may be starting, or may have missed a response.
         is_chosen = await self._is_chosen()
@@ -125,9 +136,11 @@ class Notifier:
             finally:
                 self._is_busy = False
 
-        if not any(ledger.unsent for ledger in self._ledgers):
-            self._forget_failures()
         await self._save()
+
+        # Another node's delivery says nothing about this one, which may be the last one left.
+        if self._failures and not any(ledger.unsent for ledger in self._ledgers):
+            await self._attempt(self._note("This node failed to deliver, and can now do so again."))
 
     async def _reload(self) -> None:
         if await self._destination.reload():
@@ -193,7 +206,9 @@ class Notifier:
         no_quorum = lost_quorum(node)
         survey = None
         if no_quorum is None:
-            survey = await survey_problems(node, self._reports, self._ledgers.others.entries)
+            entries = self._ledgers.others.entries
+            is_settled = (self._rounds_with_quorum - 1) * ROUND_S >= _SETTLED_S
+            survey = await survey_problems(node, self._reports, entries, is_settled=is_settled)
 
         quorum, others = self._ledgers
         quorum = quorum.after_round(*survey_quorum(no_quorum, quorum.entries), node.wall_ms())
@@ -206,25 +221,38 @@ class Notifier:
         quorum, others = self._ledgers
         has_quorum = lost_quorum(node) is None
         unsent = quorum.unsent + others.unsent if has_quorum else quorum.unsent
-        if not unsent or node.clock() < self._retry_at_ns:
+        if not unsent or not await self._attempt(message_of(self._heading(), unsent)):
             return
 
-        self._failure = await self._destination.send(message_of(self._heading(), unsent))
-        if self._failure:
-            self._failures += 1
-            delay_s = min((self._failures - 1) * ROUND_S, _RETRY_MAX_S)
-            self._retry_at_ns = node.clock() + delay_s * 1_000_000_000
-            return
-
-        self._forget_failures()
         if has_quorum:
             others = others.after_delivery(node.wall_ms())
         self._record(_Ledgers(quorum.after_delivery(node.wall_ms()), others))
 
+    async def _attempt(self, text: str) -> bool:
+        """Send a message unless a failure is too recent, and return True if it was delivered."""
+        if self._node.clock() < self._retry_at_ns:
+            return False
+
+        self._failure = await self._destination.send(text)
+        if self._failure:
+            self._failures += 1
+            delay_s = min((self._failures - 1) * ROUND_S, _RETRY_MAX_S)
+            self._retry_at_ns = self._node.clock() + delay_s * 1_000_000_000
+            return False
+
+        self._forget_failures()
+        return True
+
     async def _send_test(self) -> str:
         await self._reload()
-        text = f"{plain(self._heading())}\nThis is a test. The node can send its problems here."
-        return await self._destination.send(text)
+        text = self._note("This is a test. The node can send its problems here.")
+        failure = await self._destination.send(text)
+        if not failure:
+            self._forget_failures()
+        return failure
+
+    def _note(self, text: str) -> str:
+        return f"{plain(self._heading())}\n{text}"
 
     def _heading(self) -> str:
         node = self._node

@@ -42,8 +42,13 @@ def survey_quorum(problem: NodeProblem | None, entries: Collection[Entry]) -> Su
     return Survey({Key(trouble_of(problem), ""): problem}, set())
 
 
-async def survey_problems(node: Node, reports: NodeReports, entries: Collection[Entry]) -> Survey:
-    """Return the survey of all other problems. This node must have a quorum."""
+async def survey_problems(
+    node: Node, reports: NodeReports, entries: Collection[Entry], *, is_settled: bool
+) -> Survey:
+    """Return the survey of all other problems. This node must have a quorum.
+
+    Until it ``is_settled``, a grace may hide a problem of the clients, so none of those ends.
+    """
     members = [member.name for member in node.peers.members()]
     by_node = dict[str, list[NodeProblem]]()
     has_peers = any(name != node.name for name in members)
@@ -65,6 +70,12 @@ async def survey_problems(node: Node, reports: NodeReports, entries: Collection[
 
     gone = set[Key]()
     absent = [entry for entry in entries if entry.key not in found]
+    if not is_settled:
+        absent = [
+            entry
+            for entry in absent
+            if entry.problem.scope != "clients" or not entry.is_about_to_end
+        ]
     for place in {entry.key.node for entry in absent}:
         candidates = {
             entry.key.trouble: entry.problem
