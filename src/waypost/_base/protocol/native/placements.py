@@ -78,7 +78,7 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     is_missed: bool = False
     """Whether a scheduled run of the job has not started. The state is then ``failed``."""
     why: str = ""
-    """A sentence with advice if the memory limit has recently killed the program here, or ""."""
+    """Advice after a recent kill at the memory limit, or for a standby whose worker is down."""
 
     def __post_init__(self) -> None:
         # Decoding runs this too, which completes the response of a node that sends no label.

@@ -5,10 +5,11 @@ time knows that a run is missing. Any such node writes ``MarkMissed``. The mark 
 so all nodes show the same, and their restarts do not end the problem.
 
 A time that a node has not watched is excused, as is one during a deploy, which stops timers. The
-node then expects a run within the schedule's longest gap, so a dead timer is still found.
+node then expects a run within the schedule's longest gap, so a dead timer is still found. Later
+deploys do not begin that wait again, because one that replaces a timer also stores a new due time.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Final
 
 from waypost._base.protocol.native.applications import RecordedProgram, identity_of
@@ -18,7 +19,7 @@ from waypost._server.catalog.configuration.applications import (
     is_deploying,
     replicas_of,
 )
-from waypost._server.catalog.state import Catalog, StoredApplication
+from waypost._server.catalog.state import Catalog, Due, StoredApplication
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps
 from waypost.errors import WaypostError
@@ -48,12 +49,16 @@ def missed_machines(stored: StoredApplication, program: str) -> list[str]:
 
 def missed_machines_of(catalog: Catalog, job: ServiceName) -> list[str]:
     """Return ``missed_machines`` for the name under which a job is declared."""
+    return [machine for machine, due in _dues_of(catalog, job).items() if due.is_missed]
+
+
+def _dues_of(catalog: Catalog, job: ServiceName) -> Mapping[str, Due]:
     stored = application_of(catalog, "jobs", job)
     if stored is not None:
-        for name in stored.dues:
+        for name, dues in stored.dues.items():
             if stored.record.programs[name].service == job:
-                return missed_machines(stored, name)
-    return []
+                return dues
+    return {}
 
 
 class MissedRuns:
@@ -64,6 +69,8 @@ class MissedRuns:
         self._blind_ms = 0  # The latest time at which a run may have gone unrecorded.
         # When a run was last seen, for each job that has had one going beyond its next time.
         self._held_up_ms: dict[tuple[ServiceName, str], int] = {}
+        # For each excused time of a job on a machine, when the record had been written by then.
+        self._excused_ms: dict[tuple[ServiceName, str, int], int] = {}
         self._is_writing = False
 
     def update(self) -> Steps[None]:
@@ -79,6 +86,10 @@ class MissedRuns:
             key: at_ms for key, at_ms in self._held_up_ms.items() if now_ms - at_ms < 2 * MISSED_MS
         }
 
+        self._excused_ms = {
+            key: at_ms for key, at_ms in self._excused_ms.items() if self._is_stored(*key)
+        }
+
         marks = list[Command]()
         for stored in list(node.catalog.applications.values()):
             if not is_deploying(stored, now_ms):
@@ -89,6 +100,10 @@ class MissedRuns:
         if marks and not self._is_writing:
             self._is_writing = True
             node.writes.own.offer(marks[:_MARKS_MAX], self)
+
+    def _is_stored(self, job: ServiceName, machine: str, due_ms: int) -> bool:
+        due = _dues_of(self._node.catalog, job).get(machine)
+        return due is not None and due.at_ms == due_ms
 
     def _marks_of(self, stored: StoredApplication, name: str) -> Iterator[MarkMissed]:
         catalog = self._node.catalog
@@ -122,12 +137,16 @@ class MissedRuns:
         is_singleton: bool,
     ) -> bool:
         catalog = self._node.catalog
-        blind_ms = max(self._blind_ms, stored.written_ms, catalog.restored_ms) + _WRITE_DELAY_MS
+        excuse = program.service, machine, due_ms
+        written_ms = self._excused_ms.get(excuse, stored.written_ms)
+        blind_ms = max(self._blind_ms, written_ms, catalog.restored_ms) + _WRITE_DELAY_MS
         if due_ms <= blind_ms:
+            self._excused_ms[excuse] = written_ms
             gap_ms = program.machines[machine].gap_ms
             if not gap_ms:
                 return False
-            due_ms = blind_ms + gap_ms
+            # A timer that a deploy has stopped and started again needs time to catch up.
+            due_ms = max(blind_ms + gap_ms, stored.written_ms)
         if self._now_ms < due_ms:
             return False
 

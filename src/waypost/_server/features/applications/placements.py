@@ -110,12 +110,14 @@ class _Comparison:
         catalog: Catalog,
         losses: Losses,
         has_lost_paths: HasLostPaths,
+        programs: ProgramStates,
         stored: StoredApplication,
         now_ms: int,
     ) -> None:
         self._catalog = catalog
         self._losses = losses
         self._has_lost_paths = has_lost_paths
+        self._programs = programs
         self._stored = stored
         self._record = stored.record
         self._now_ms = now_ms
@@ -157,6 +159,7 @@ class _Comparison:
         missed = missed_machines(self._stored, name)
         standbys = self._standby_machines(program)
         memory_kills = self._memory_kills(program, latest_runs)
+        why_down = self._programs.why_down(program.service)
 
         placements = list[PlacementHealth]()
         for machine, replicas in by_machine.items():
@@ -171,6 +174,8 @@ class _Comparison:
                 is_missed=is_missed,
                 why=memory_kills.get(machine, ""),
             )
+            if why_down and health.label == "standby":
+                health = replace(health, state="unhealthy", label="", why=health.why or why_down)
             placements.append(health)
             yield
         return placements
@@ -553,7 +558,9 @@ class PlacementStates:
                 continue
 
             now_ms = self._node.writes.cluster_ms(self._node.clock())
-            comparison = _Comparison(catalog, self._losses, self._has_lost_paths, stored, now_ms)
+            comparison = _Comparison(
+                catalog, self._losses, self._has_lost_paths, self._programs, stored, now_ms
+            )
             application = yield from comparison.application()
 
             is_active = bool(application.placements) or application.is_deploying

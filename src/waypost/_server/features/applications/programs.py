@@ -370,6 +370,10 @@ class ProgramStates:
             name, kind, state, why, count, minimum, runs, is_singleton, is_missed="missed" in faults
         )
 
+    def why_down(self, name: ServiceName) -> str:
+        """Return the explanation of a worker that was down when it was last judged, or ""."""
+        return self._faulty.get(name, {}).get("down", "")
+
     def _judge_singleton(
         self, name: ServiceName, minimum: int, roles: Roles, running: list[Run], ended: list[Run]
     ) -> _Verdict:

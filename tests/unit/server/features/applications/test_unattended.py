@@ -187,6 +187,17 @@ async def test_no_run_is_expected(server: LocalServer, case: str) -> None:
     assert not problems(server)
 
 
+async def test_regular_deploys_do_not_hide_a_dead_timer(server: LocalServer) -> None:
+    await store_record(server, shop(job("m1", gap_ms=400_000)))
+    await advance(40)
+    for deploy in 2, 3, 4:  # The first one excuses the time.
+        assert not problems(server)
+        await store_record(server, shop(job("m1", gap_ms=400_000), deploy=deploy))
+        await advance(200 if deploy < 4 else 330)
+
+    assert problems(server).keys() == {"JobMissed"}
+
+
 async def test_long_run_is_only_overdue(server: LocalServer) -> None:
     await store_record(server, shop(job("m1")))
     await write(server, start("backup", "m1", due_in_ms=30_000))
@@ -240,6 +251,8 @@ async def test_minute_of_standbys_is_a_problem(
     assert not problems(server)
     await advance(5)
     assert cause in problems(server)["WorkerDown"]
+    assert await labels(server) == ["unhealthy"] * 3
+    assert cause in await notes(server)
 
     await write(server, CloseLockSession("/other", "released"), lock("m2"), lock("m1"))
     await advance(2)

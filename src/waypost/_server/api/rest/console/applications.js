@@ -49,11 +49,11 @@ function applicationCard({ name, is_deploying: isDeploying, is_unfinished: isUnf
   const none = t("It has no deployed programs.", "没有已部署的程序。");
   const unfinished = t("(only a part of the latest release runs)", "（最新发布只有一部分在运行）");
   const title = [name, " ", isDeploying && badge("deploying"), isUnfinished && unfinished];
-  return card(title, table(headings, page.map(row), none), page.filter((each) => each.why).map(memoryNote), pager);
+  return card(title, table(headings, page.map(row), none), page.filter((each) => each.why).map(note), pager);
 }
 
-function memoryNote({ machine, program, why }) {
-  return h("p", withOriginal(t(`${program} on ${machine}:`, `${machine} 上的 ${program} 因超出内存限制而被终止：`), why));
+function note({ machine, program, why }) {
+  return h("p", withOriginal(t(`${program} on ${machine}:`, `${machine} 上的 ${program} 出现问题：`), why));
 }
 
 function row(placement) {
