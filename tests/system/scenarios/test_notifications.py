@@ -140,6 +140,7 @@ async def test_another_node_sends_if_the_sender_cannot_reach_the_chat(
     assert chat.take() == [["NotificationsFailing (a)"]]
 
 
+@pytest.mark.outside_gate("Three nodes need long for several virtual minutes.")
 async def test_node_ends_its_failure_after_another_has_delivered(
     deployment: Deployment, chat: Chat
 ) -> None:
