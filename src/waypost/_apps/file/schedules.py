@@ -4,7 +4,6 @@ Only systemd knows the whole syntax, so a deploy also asks it. The check works o
 refuses the characters that do not belong in a timer, and translates a line of crontab(5).
 """
 
-import os
 import re
 import subprocess
 from datetime import UTC, datetime
@@ -39,23 +38,21 @@ _WEEKDAYS: Final = "Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"
 _MONTHS: Final = "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"
 
 # Matches a local time, and the line with the same time in UTC. systemd omits that line if the zone
-# has no offset, whatever its name is.
-_ELAPSE: Final = re.compile(
-    r"(?:Next elapse|Iter\S* #\d+): \w+ ([\d-]+ [\d:]+).*(?:\n *\(in UTC\): \w+ ([\d-]+ [\d:]+))?"
-)
+# has no offset, whatever its name is. The labels are never translated, but may be colored.
+_TIME: Final = r".* (\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)"
+_ELAPSE: Final = re.compile(rf"(?:Next elapse|Iter\S* #\d+){_TIME}.*(?:\n.*\(in UTC\){_TIME})?")
 
 # The limit for systemd-analyze, which needs milliseconds. Stop signals wait for it.
 _ANALYZE_S: Final = 5.0
 
 
 def systemd_analyze(*arguments: str) -> str:
-    """Return the plain output of that command, or "" if it is missing, fails or takes too long."""
+    """Return the output of that command, or "" if it is missing, fails or takes too long."""
     try:
         return subprocess.check_output(
             ["systemd-analyze", *arguments],
             stdin=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            env=os.environ | {"LC_ALL": "C", "SYSTEMD_COLORS": "0"},
             encoding="utf-8",
             errors="replace",
             timeout=_ANALYZE_S,
@@ -73,7 +70,7 @@ def next_times(schedule: str, after_s: float, count: int = 1) -> list[int] | Non
     output = systemd_analyze("calendar", *options, "--", schedule)
 
     times = [datetime.fromisoformat(in_utc or local) for local, in_utc in _ELAPSE.findall(output)]
-    if not times and "Next elapse: never" not in output:
+    if not times and "never" not in output:
         return None
     return [int(time.replace(tzinfo=UTC).timestamp()) for time in times]
 
