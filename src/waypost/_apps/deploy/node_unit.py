@@ -9,6 +9,7 @@ import hashlib
 import json
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -16,7 +17,6 @@ from waypost._apps.deploy import systemd_host as host
 from waypost._apps.file.toml_parser import parse_toml
 from waypost._base.net.operator_socket import USUAL_DATA_DIR
 from waypost._base.os.files import create_directory
-from waypost._base.os.terminal import warn
 from waypost._base.user_files import read_user_file
 from waypost.errors import Rejected
 
@@ -120,27 +120,19 @@ def write_config_and_secret(
         settings = settings | {"secret-file": str(SECRET_FILE)}
 
     if "notify-url-file" in settings:
-        _copy_notify_url(settings["notify-url-file"])
+        url = None
+        with suppress(OSError):  # The node must start, and the command reports this afterwards.
+            url = read_user_file(settings["notify-url-file"])
+        if url is not None:
+            host.write_file(NOTIFY_FILE, url, 0o640, host.NODE_USER)
         settings = settings | {"notify-url-file": str(NOTIFY_FILE)}
+    elif parse_config(old_config_text).get("notify-url-file") == str(NOTIFY_FILE):
+        NOTIFY_FILE.unlink(missing_ok=True)
 
     # If no setting has changed, keep the file's text with the user's comments.
     text = old_config_text if settings == parse_config(old_config_text) else config_text(settings)
     host.write_file(CONFIG_FILE, text, 0o640, host.NODE_USER)
     return settings
-
-
-def _copy_notify_url(source: str) -> None:
-    """Copy the URL to where only root and the node can read it. The node needs no restart."""
-    try:
-        text = read_user_file(source)
-    except OSError as error:
-        # The name is left out, because it may be the URL itself.
-        warn(
-            f"The file of --notify-url-file cannot be read ({error.strerror}), so {NOTIFY_FILE} "
-            "is unchanged. Save the URL in a file, and pass that file."
-        )
-    else:
-        host.write_file(NOTIFY_FILE, text, 0o640, host.NODE_USER)
 
 
 def installation_digest(settings: dict[str, Any]) -> str:

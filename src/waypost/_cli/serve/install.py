@@ -35,6 +35,7 @@ from waypost._client.admin import read_status, request_access
 from waypost._server.cluster.data_directory import member_identity
 from waypost._server.pki.cluster_secret import generate_invite, read_cluster_secret
 from waypost.errors import Rejected, WaypostError
+lazy from waypost._server.features.notifier.destination import Destination
 
 # The options that cannot be installed, each with the rest of its error message.
 _REFUSED: Final = {
@@ -85,7 +86,20 @@ def install(command: click.Command, arguments: dict[str, Any]) -> int:
         raise Rejected(f"{_NOTIFY_TOO_EARLY} The node now runs without that option.")
 
     _report(options["name"], result.state, is_started=result.is_started)
+    if arguments.get(_NOTIFY):
+        _report_notifications(Path(arguments[_NOTIFY]))
     return exits.OK
+
+
+def _report_notifications(source: Path) -> None:
+    """Raise ``Rejected`` if the node cannot use the given file, which no chat would report."""
+    # A source that could be copied may be a pipe, which has nothing left to read.
+    is_copied = source.exists() and not source.is_dir()
+    destination = Destination(node_unit.NOTIFY_FILE if is_copied else source)
+    asyncio.run(destination.reload())
+    if destination.fault:
+        raise Rejected(f"{destination.fault} Then repeat this command. The node runs meanwhile.")
+    echo("It sends its problems to the given URL. To test that, run 'waypost doctor --notify'.")
 
 
 def _may_roll_back() -> bool:

@@ -25,7 +25,9 @@ MAIN_PID = "systemctl show -P MainPID waypost"
 
 def test_url_is_kept_and_can_change_without_a_restart(tmp_path: Path) -> None:
     with booted(tmp_path, ["m1"]) as (m1,):
-        m1.run(f"waypost serve --install --host {m1.address} --notify-url-file /root/url")
+        options = f"--host {m1.address} --notify-url-file /root/url"
+        first = m1.attempt(f"waypost serve --install {options}")
+        assert (first.code, "cannot be read" in first.out + first.err) == (4, True), first
         assert "NotificationsFailing" in m1.attempt("waypost status --json").out
         process = m1.run(MAIN_PID)
 
@@ -40,3 +42,5 @@ def test_url_is_kept_and_can_change_without_a_restart(tmp_path: Path) -> None:
         assert m1.run(MAIN_PID) == process
         assert m1.run("stat -c '%a %U %G' /etc/waypost/notify-url") == "640 root waypost"
         assert "hush" not in m1.run("journalctl -u waypost; cat /etc/waypost/waypost.toml")
+
+        m1.run("waypost serve --install --notify-url-file '' && test ! -e /etc/waypost/notify-url")
