@@ -62,6 +62,9 @@ async def ps(registry: waypost.Registry, application: str) -> None:
 
     if listed.is_cut_off:
         output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
+        placements = [each for health in listed.applications for each in health.placements]
+        if any(placement.is_singleton for placement in placements):
+            output.print_warning("A singleton that is shown as active stops without a quorum.")
     for number, health in enumerate(listed.applications):
         if number:
             output.echo("")

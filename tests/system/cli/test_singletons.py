@@ -98,7 +98,7 @@ def test_standby_takes_over_after_the_drain(start: Start, node: Server) -> None:
     first = start("beat")
     first_token = int(first.read_line().split()[1])
     second = start("beat")
-    second.wait_for_stderr("The worker beat stands by.")
+    second.wait_for_stderr("The worker beat stands by for its lock.")
     poll_until(lambda: len(runs_of(node, "beat")) == 2)
 
     first.send_signal(signal.SIGTERM)

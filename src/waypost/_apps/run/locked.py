@@ -74,6 +74,10 @@ class LockedProgram:
 
         client_loop_of(attempt).soon(begin)
 
+    def cancel(self) -> None:
+        """Block until a supervisor that has started nothing has ended, so that systemd need not."""
+        self._deadlines.finish()
+
     def finish(self, attempt: LockAttempt) -> LockLost | None:
         """Block until no process is left, and release the lock. Return its loss, if it was lost."""
         ending = self._deadlines.finish()

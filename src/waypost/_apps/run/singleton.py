@@ -143,7 +143,8 @@ class Singleton:
 
     async def _finish(self) -> LockLost | None:
         if self._attempt is None:
-            return None  # The supervisor exits with this process.
+            await asyncio.to_thread(self._locked.cancel)
+            return None
         return await asyncio.to_thread(self._locked.finish, self._attempt)
 
     async def _end_wait(self) -> int:
@@ -297,7 +298,7 @@ class Singleton:
         return True
 
     def _say_waiting(self, why: str) -> None:
-        activity = "waits for its lock" if self._is_job else "stands by"
+        activity = "waits for its lock" if self._is_job else "stands by for its lock"
         line = f"The {self._entry.kind} {self._entry.name} {activity}. {why}"
         if line != self._last_line:
             self._last_line = line

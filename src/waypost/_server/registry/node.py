@@ -494,6 +494,8 @@ class Node:
             return f"{self.peers.removal_reason} Stop this node and erase its data directory."
 
         text = f"{self.freshness.describe_silence()} Writes fail, and reads may be out of date."
+        if self.catalog.lock_sessions.has_native:
+            text += " Singletons and other holders of locks stop unless they reach a quorum."
         if self.catalog.mode == "open":
             return text
         return f"{text} Revoked tokens may still be accepted for reads."

@@ -94,7 +94,7 @@ def describe_run(step: Step, machine: str, run: OngoingRun) -> str:
 
     return (
         f"A run of {step.name} {run.version} is still going on {machine}, {effect}. "
-        f"To stop it, run 'systemctl stop {run.unit}' there."
+        f"If it hangs, run 'systemctl stop {run.unit}' there."
     )
 
 

@@ -63,6 +63,10 @@ class LockSessionTable:
     def find(self, lock_session_id: str) -> LockSession | None:
         return self._by_id.get(lock_session_id)
 
+    @property
+    def has_native(self) -> bool:
+        return bool(self._queues)
+
     def is_native(self, lock_session_id: str) -> bool:
         lock_session = self._by_id.get(lock_session_id)
         return lock_session is not None and bool(lock_session.key)

@@ -211,7 +211,8 @@ def _why_missed(machines: list[str], *, is_singleton: bool) -> str:
     place = f"{'any of ' if is_singleton and len(machines) > 1 else ''}{listed(machines)}"
     return (
         f"A run was due over five minutes ago, but none has been recorded on {place}. Check that "
-        "the machine is up, and run 'systemctl list-timers --all' and 'waypost logs' there."
+        "the machine is up, and read 'waypost logs' there. To start a stopped timer, repeat the "
+        "deploy."
     )
 
 

@@ -149,7 +149,7 @@ def test_hung_run_is_named_and_left(fleet: Fleet, release: str, text: str, effec
 
     assert (
         f"Warning: A run of report r1 is still going on m1, {effect}. "
-        "To stop it, run 'systemctl stop shop-report@r1-1.service' there."
+        "If it hangs, run 'systemctl stop shop-report@r1-1.service' there."
     ) in fleet.output
     assert fleet.m1.states[unit] == "activating"
 
