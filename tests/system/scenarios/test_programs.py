@@ -222,3 +222,22 @@ async def test_silent_registry_hardly_delays_the_exit(
         await job.end()
 
     assert job.ending_s == pytest.approx(SILENCE_S if is_connected else 0, abs=0.05)
+
+
+@pytest.mark.parametrize(("failure", "expected"), [("", set()), ("exited", {"JobFailed"})])
+async def test_scheduled_run_records_its_end_after_a_restart_of_all_nodes(
+    deployment: Deployment, failure: str, expected: set[str]
+) -> None:
+    await deployment.start_cluster("a")
+    await declare(deployment, minimum=0)
+    job = Recorded(deployment, "migrate", "m1")
+    job.due_in_s = 3600
+    await job.start()
+    await advance(2)
+
+    with deployment.killed(*deployment.nodes):
+        ending = asyncio.create_task(job.end(failure))
+        await advance(30)
+    await ending
+
+    await stays(deployment, expected, 40)

@@ -53,6 +53,9 @@ from waypost.model._limits import TEXT_CHARS_MAX
 # The limit for writing the end, including this process's own stalls. `TIMEOUT_S` excludes them.
 _END_MAX_S: Final = 60.0
 
+# How long a scheduled run waits for the nodes to return. A longer outage is a problem itself.
+_RESTART_S: Final = 60.0
+
 # The session's TTL. With the registry's grace of 15 s, a dead machine is reported within 30 s.
 LEASE_MS: Final = 8_000
 
@@ -245,22 +248,50 @@ class Recorder:
         self._cancel_task()
         self._find_next_run()
 
+        run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
+        loop = asyncio.get_running_loop()
+        retries_end_s = loop.time() + self._patience_s(channel)
+
+        error = await self._write_end(run)
+        while error and error.retryable and loop.time() < retries_end_s and not self._is_stopping:
+            await asyncio.sleep(RETRY_S)
+            error = await self._write_end(run)
+
+        if error is not None:
+            expects_registry = channel.has_connected or self._server != ADDRESS_DEFAULT
+            if expects_registry:
+                self._warn(error)
+            self._abort_connection()  # An orderly close would wait for the registry again.
+
+        await channel.close()
+        writes.close()
+
+    def _patience_s(self, channel: Channel) -> float:
+        """Return how long to retry the end, without which a recorded run would count as failed.
+
+        Only a timer's run can wait, as nobody waits for it until the next one is due.
+        """
+        if self._due_s is None or not channel.has_connected:
+            return 0
+        until_due_s = self._due_s - asyncio.get_running_loop().time()
+        return min(_RESTART_S, until_due_s - TIMEOUT_S)
+
+    async def _write_end(self, run: RecordRun) -> WaypostError | None:
+        assert self._link is not None
+        channel, writes = self._link
         give_up: GiveUp = "if_never_connected" if self._kind == "job" else "always"
         try:
             async with channel.unless_silent(), silence_timeout(TIMEOUT_S) as progress:
                 await channel.reconnect(give_up=give_up)
                 progress.heard()
-                run = replace(self._run, exit_code=exit_code, failure=_printable(failure))
+                # The first connection has completed the name.
+                run = replace(run, service=self._run.service)
                 await _write(writes, self._with_due_time(run), _END_MAX_S)
-        except (TimeoutError, WaypostError) as error:
-            expects_registry = channel.has_connected or self._server != ADDRESS_DEFAULT
-            if expects_registry:
-                slow = Unavailable("The registry did not respond in time.")
-                self._warn(error if isinstance(error, WaypostError) else slow)
-            self._abort_connection()  # An orderly close would wait for the registry again.
-
-        await channel.close()
-        writes.close()
+        except TimeoutError:
+            return Unavailable("The registry did not respond in time.")
+        except WaypostError as error:
+            return error
+        return None
 
     def connected(self, connection: NodeConnection) -> None:
         assert self._link is not None
