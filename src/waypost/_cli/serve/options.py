@@ -305,6 +305,7 @@ API_OPTIONS: Final = (
 # The options under each heading of the help. The everyday options have none, and come first.
 _HELP_GROUPS: Final = {
     "Cluster": "--name --cluster --learner --engine",
+    "Notifications": "--notify-url-file",
     "Backups and repair": "--backup-dir --backup-every --accept-data-loss --shut-out",
     "Addresses and APIs": "--advertise --public-name --proxy-from --without",
     "Security": "--secret-file --secured --insecure --https-port --tls-cert --tls-key",
