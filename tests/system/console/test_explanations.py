@@ -19,15 +19,15 @@ def look(url: str) -> None:
         page.set_viewport_size({"width": 1400, "height": 900})
         page.goto(url)
         rows = page.locator(".routes tbody tr")
-        expect(rows).to_have_count(6)
+        expect(rows).to_have_count(8)  # Three routes and a pattern, on two versions.
         expect(rows.filter(has_text="other routes like GET /*")).to_have_count(2)
         expect(page.locator(".problems")).to_contain_text("web 2 was aborted")
         expect(page.locator("main")).not_to_contain_text("rolled back")
 
-        # The route of the version that is gone takes one of the ten places.
-        expect(page.locator(".routes p")).to_have_text("and 12 more of orders")
+        # The route of the version that is gone takes none of the ten places.
+        expect(page.locator(".routes p")).to_have_text("and 14 more of orders")
         page.locator(".routes p a").click()
-        expect(rows).to_have_count(18)
+        expect(rows).to_have_count(22)
         expect(page.locator(".routes")).not_to_contain_text("/gone")
         restart = page.locator("tr", has=page.get_by_role("link", name="o-3"), has_text="version ")
         expect(restart.first).to_contain_text("with version 4")
@@ -64,6 +64,6 @@ def test_routes_weights_aborts_and_restarts_are_explained(
             assert "its weight is 0" in await described(server.native_address, "web")
             routes = await in_slices(traffic.worst_routes(bool))
             status._print_problems(server.registry.status(), routes)
-            assert "and 12 more, which 'waypost describe /orders' lists" in capsys.readouterr().out
+            assert "and 14 more, which 'waypost describe /orders' lists" in capsys.readouterr().out
 
     asyncio.run(run())

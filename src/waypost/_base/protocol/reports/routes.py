@@ -16,7 +16,9 @@ from typing import Final
 ROUTE_CHARS_MAX: Final = 200  # This length fits long gRPC method names.
 
 # The most routes in a report. A route counts once for each instance and status.
-ROUTES_PER_REPORT_MAX: Final = 32
+ROUTES_PER_REPORT_MAX: Final = 128
+# How many of them may be in the rows' `routes`. Waypost 1.2.0 refuses a report with more.
+FIRST_ROUTES_MAX: Final = 32
 
 GRPC: Final = "gRPC"  # The method of a gRPC call, whose route is its whole path.
 _SEGMENTS_MAX: Final = 8  # A deeper path is cut, because it probably names a file.

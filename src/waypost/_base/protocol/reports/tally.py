@@ -33,7 +33,7 @@ from waypost._base.protocol.reports.attempt_keys import (
     bucket_for,
     split_status,
 )
-from waypost._base.protocol.reports.routes import RouteCounts
+from waypost._base.protocol.reports.routes import FIRST_ROUTES_MAX, RouteCounts
 from waypost._base.protocol.reports.statuses import (
     CANCELED,
     CONNECT,
@@ -84,19 +84,20 @@ def build_rows(
         prefix, status = split_status(full_status)
         _add_attempts(counts_by_row[service, instance_id, version, prefix], status, bucket, count)
 
-    routes_by_row = defaultdict[_RowKey, list[tuple[str, str, int]]](list)
-    for (service, instance_id, version, full_status, route), count in routes.items():
-        prefix, status = split_status(full_status)
-        routes_by_row[service, instance_id, version, prefix].append((route, status, count))
-
-    rows: list[tuple[ServiceName, InstanceCounts]] = []
+    rows: dict[_RowKey, InstanceCounts] = {}
     for row_key, counts in counts_by_row.items():
-        service, instance_id, version, prefix = row_key
-        row = InstanceCounts(instance_id, version, counts, routes_by_row.get(row_key, []))
+        _, instance_id, version, prefix = row_key
+        row = rows[row_key] = InstanceCounts(instance_id, version, counts)
         row.is_long_poll = prefix == LONG_POLL
         row.page_role = _PAGE_ROLES.get(prefix, "")
-        rows.append((service, row))
-    return rows
+
+    for place, key in enumerate(sorted(routes, key=routes.__getitem__, reverse=True)):
+        service, instance_id, version, full_status, route = key
+        prefix, status = split_status(full_status)
+        if (owner := rows.get((service, instance_id, version, prefix))) is not None:
+            listed = owner.routes if place < FIRST_ROUTES_MAX else owner.more_routes
+            listed.append((route, status, routes[key]))
+    return [(service, row) for (service, *_), row in rows.items()]
 
 
 def _add_attempts(counts: Counts, status: str, bucket: int, count: int) -> None:

@@ -154,6 +154,12 @@ class InstanceCounts(msgspec.Struct, array_like=True, gc=False):
     # Whether the attempts are overdue or canceled long polls. See `LONG_POLL_SHARE`.
     is_long_poll: bool = False
     page_role: PageRole = ""
+    # The routes beyond a report's `FIRST_ROUTES_MAX`, which a node of Waypost 1.2.0 ignores.
+    more_routes: list[tuple[str, str, int]] = []
+
+    @property
+    def all_routes(self) -> list[tuple[str, str, int]]:
+        return self.routes + self.more_routes
 
 
 class CallCounts(msgspec.Struct, array_like=True, gc=False):

@@ -1,9 +1,11 @@
 """The routes of each service that fail most, in bounded memory.
 
-A service keeps ``ROUTES_MAX`` routes, such as "GET /orders/*" or a gRPC method. Beyond that, the
-rarest route is merged into a pattern that also covers the routes that differ from it in one
-segment, or else into one entry for all other failures. A route shows the side that has counted
-more.
+A service lists ``ROUTES_MAX`` routes, such as "GET /orders/*" or a gRPC method. The others are
+merged into a pattern that covers routes that differ in one segment, or else into one entry for all
+other failures. A route shows the side that has counted more.
+
+The node counts up to ``COUNTED_MAX`` routes separately, and merges them only for a reader. A route
+that was merged for good would lose its count, and could never overtake a listed one.
 
 A route has an entry for each version. They are kept, merged and listed together, because one of
 them alone would blame its version for a fault that the others have too.
@@ -34,6 +36,12 @@ from waypost.model import InstanceId, ServiceName
 # The number of routes per service, which is about as many as an operator reads.
 ROUTES_MAX: Final = 10
 
+# The number of routes that a service counts separately. Beyond it, the rarer half is merged for
+# good, which leaves new routes the time to earn a rank.
+COUNTED_MAX: Final = 100
+
+_NEW_PATTERNS_MAX: Final = 3  # The number of patterns that one merge may add.
+
 # How long a route is listed after its last failure. A rollback is shown equally long.
 RETAINED_S: Final = 900.0
 
@@ -49,7 +57,7 @@ _INSTANCES_MAX: Final = 3
 # The number of different statuses that a route counts. Any others are counted as "unknown".
 _STATUSES_MAX: Final = 4
 
-# If this many other routes differ only in one segment, it is a path parameter, such as an id.
+# If this many merged routes differ only in one segment, it is a path parameter, such as an id.
 _MATCHES_MIN: Final = 3
 
 _WORST_ROUTES: Final = 20  # The number of routes in the overview, which then fits on a screen.
@@ -97,19 +105,26 @@ class _Failures(msgspec.Struct, gc=False):
             earlier = [other for other in self.instances if other != instance_id]
             self.instances = [*earlier[-_INSTANCES_MAX:], instance_id]
 
-    def merge(self, other: _Failures) -> None:
-        for status, count in other.by_callers.items():
-            _count(self.by_callers, status, count)
-        for status, count in other.by_providers.items():
-            _count(self.by_providers, status, count)
-        for instance_id in other.instances:
-            self.note_instance(instance_id)
-
+    def plus(self, other: _Failures) -> _Failures:
+        """Return the sum of two entries, which is a remainder."""
         last_s = max(self.last_s, other.last_s)
-        self.weight = self.rank(last_s) + other.rank(last_s)
-        self.first_s = min(self.first_s, other.first_s)
-        self.last_s = last_s
-        self.is_remainder = True
+        total = _Failures(
+            self.account,
+            min(self.first_s, other.first_s),
+            last_s,
+            dict(self.by_callers),
+            dict(self.by_providers),
+            self.instances,
+            weight=self.rank(last_s) + other.rank(last_s),
+            is_remainder=True,
+        )
+        for status, count in other.by_callers.items():
+            _count(total.by_callers, status, count)
+        for status, count in other.by_providers.items():
+            _count(total.by_providers, status, count)
+        for instance_id in other.instances:
+            total.note_instance(instance_id)
+        return total
 
     @property
     def statuses(self) -> dict[str, int]:
@@ -146,44 +161,50 @@ def _urgencies(routes: _Routes, now_s: float) -> dict[str, _Urgency]:
     return found
 
 
-def _rarest(routes: _Routes, rejected: str | None, now_s: float) -> str:
-    """Return the route with the fewest recent failures.
-
-    The worst route of the ``rejected`` version is never chosen. That version gets no more calls, so
-    its failures are old, but the route explains why a rollout has rejected it.
-    """
-    urgencies = _urgencies(routes, now_s)
-    if of_rejected := [key for key in routes if key.version == rejected]:
-        del urgencies[max(of_rejected, key=lambda key: routes[key].rank(now_s)).route]
-    return min(urgencies, key=lambda route: urgencies[route].rank)
-
-
-def _pattern_for(route: str, routes: set[str], *, may_add: bool) -> str:
-    """Return the name under which a route's failures continue after the route itself is removed.
-
-    That is the route with ``*`` for a segment in which many routes differ, or else "". For
-    example, "GET /blog/first-post" becomes "GET /blog/*" if three other posts fail too. A pattern
-    that is not in ``routes`` yet is returned only if ``may_add`` is true.
-    """
+def _patterns_of(route: str) -> list[str]:
+    """Return the route with ``*`` for each of its segments in turn, beginning with the last."""
     segments = route.split("/")
     is_grpc = not segments[0]  # An HTTP route begins with a method, and a gRPC route with "/".
-    if is_grpc:
-        return ""
+    places = [] if is_grpc else reversed(range(1, len(segments)))
+    return ["/".join([*segments[:at], "*", *segments[at + 1 :]]) for at in places]
 
-    others = [other.split("/") for other in routes]
-    for at in reversed(range(1, len(segments))):
-        before = segments[:at]
-        after = segments[at + 1 :]
-        matches = 0
-        for other in others:
-            if len(other) > at and other[:at] == before and other[at + 1 :] == after:
-                matches += 1
 
-        pattern = "/".join([*before, "*", *after])
-        is_worth_adding = may_add and matches >= _MATCHES_MIN
-        if pattern != route and (pattern in routes or is_worth_adding):
-            return pattern
-    return ""
+def _merged(routes: _Routes, count: int, rejected: str | None, now_s: float) -> _Routes:
+    """Return the worst ``count`` routes, and sums of the others. ``routes`` is not changed.
+
+    For example, "GET /blog/first-post" is added to "GET /blog/*" if two other posts are merged too.
+    The result has no more entries than ``routes``, and each belongs to the account of one of them.
+    """
+    urgencies = _urgencies(routes, now_s)
+    ranked = sorted(_names(routes), key=lambda route: (urgencies[route], route), reverse=True)
+    # The rejected version gets no more calls, so its failures are old. Its worst route stays,
+    # because it explains why a rollout has rejected the version.
+    if of_rejected := [key for key in routes if key.route and key.version == rejected]:
+        worst = max(of_rejected, key=lambda key: routes[key].rank(now_s))
+        ranked.sort(key=lambda route: route != worst.route)
+
+    patterns = {route: _patterns_of(route) for route in ranked[count:]}
+    merged = {key: entry for key, entry in routes.items() if key.route not in patterns}
+    remainders = {key.route for key, entry in merged.items() if entry.is_remainder}
+    # A route with an id looks like a pattern, but must keep its own count.
+    taken = _names(merged)
+    matches = Counter(each for found in patterns.values() for each in set(found) - taken)
+    remainders.update(
+        pattern for pattern, n in matches.most_common(_NEW_PATTERNS_MAX) if n >= _MATCHES_MIN
+    )
+
+    for key, entry in routes.items():
+        if key.route in patterns:
+            pattern = next((each for each in patterns[key.route] if each in remainders), "")
+            receiver = _Key(pattern, key.version) if pattern else _OTHERS
+            empty = _Failures(entry.account, entry.first_s, entry.last_s)
+            merged[receiver] = merged.get(receiver, empty).plus(entry)
+    return merged
+
+
+class ListedRoute(NamedTuple):
+    urgency: _Urgency
+    rows: list[FailingRoute]  # A row for each version of one route.
 
 
 class FailingRoutes:
@@ -210,44 +231,26 @@ class FailingRoutes:
         is_provider = reporter.kind == "provider"
         # ``unrouted`` ends up as the errors without a route. Failed connections are left out.
         unrouted = row.counts.errors - row.counts.statuses.get(CONNECT, 0)
-        # Count the listed routes first, or the others could displace them with each version's row.
-        listed = _names(routes)
-        for route, status, count in sorted(row.routes, key=lambda each: each[0] not in listed):
+        for route, status, count in row.all_routes:
             failures = self._entry(routes, _Key(route, row.version), reporter.identity, now_s)
             if failures is not None:
                 unrouted -= count
                 failures.add(status, count, now_s, is_provider=is_provider)
                 failures.note_instance(row.id)
-                self._trim(routes, rejected, now_s)
 
         if unrouted > 0:
             failures = self._entry(routes, _OTHERS, reporter.identity, now_s)
             if failures is not None:
                 failures.add(UNKNOWN, unrouted, now_s, is_provider=is_provider)
 
-    def _trim(self, routes: _Routes, rejected: str | None, now_s: float) -> None:
-        """Merge the rarest routes into a pattern or ``_OTHERS``, until ``ROUTES_MAX`` are left."""
-        # The entries that have received another route's failures are not removed themselves.
-        receivers = {_OTHERS.route}
-        # A new pattern takes the place of the removed route, so the list gets no shorter. Allow
-        # that only once, or the loop might not end.
-        may_add_pattern = True
-
-        while len(names := _names(routes)) > ROUTES_MAX:
-            removable = {key: entry for key, entry in routes.items() if key.route not in receivers}
-            rarest = _rarest(removable, rejected, now_s)
-            pattern = _pattern_for(rarest, names - {rarest}, may_add=may_add_pattern)
-            receivers.add(pattern)
-            if pattern:
-                may_add_pattern = False
-
-            for key in [key for key in removable if key.route == rarest]:
-                removed = routes.pop(key)
-                self._limit.add(removed.account, -1)
-                receiver = _Key(pattern, key.version) if pattern else _OTHERS
-                failures = self._entry(routes, receiver, removed.account, removed.first_s)
-                if failures is not None:
-                    failures.merge(removed)
+        if len(routes) > COUNTED_MAX and len(_names(routes)) > COUNTED_MAX:
+            merged = _merged(routes, COUNTED_MAX // 2, rejected, now_s)
+            freed = Counter(entry.account for entry in routes.values())
+            freed -= Counter(entry.account for entry in merged.values())
+            for account, count in freed.items():
+                self._limit.add(account, -count)
+            routes.clear()  # A paused ``expire`` may refer to this dict.
+            routes.update(merged)
 
     def _entry(self, routes: _Routes, key: _Key, identity: str, first_s: float) -> _Failures | None:
         """Find or create a route's entry. Return None if the identity has no room for another.
@@ -260,7 +263,7 @@ class FailingRoutes:
 
     def of(
         self, name: ServiceName, clock: TrafficClock, running: Container[str], rejected: str | None
-    ) -> list[FailingRoute]:
+    ) -> list[ListedRoute]:
         """Return a service's routes, beginning with the one that fails most now.
 
         Of the versions that are not ``running``, only the ``rejected`` one is listed.
@@ -274,39 +277,32 @@ class FailingRoutes:
             return []
 
         now_s = clock.now_s()
+        routes = _merged(routes, ROUTES_MAX, rejected, now_s)
         current = {key: entry for key, entry in routes.items() if key.version in running}
-        urgencies = _urgencies(current, now_s)
+        urgencies = defaultdict(_Urgency, _urgencies(current, now_s))
 
         def order(key: _Key) -> tuple[bool, _Urgency, str, float]:
-            urgency = urgencies.get(key.route, _Urgency())
-            return key != _OTHERS, urgency, key.route, routes[key].rank(now_s)
+            return key != _OTHERS, urgencies[key.route], key.route, routes[key].rank(now_s)
 
-        listed = list[FailingRoute]()
-        for route, version in sorted(routes, key=order, reverse=True):
-            failures = routes[_Key(route, version)]
-            is_others = route == _OTHERS.route
-            listed.append(
-                FailingRoute(
-                    service=name,
-                    route=route,
-                    version=version,
-                    failures=sum(failures.statuses.values()),
-                    statuses={} if is_others else failures.statuses,
-                    instances=sorted(failures.instances[-_INSTANCES_MAX:]),
-                    has_more_instances=len(failures.instances) > _INSTANCES_MAX,
-                    first_ms=clock.unix_ms(failures.first_s),
-                    last_ms=clock.unix_ms(failures.last_s),
-                    is_remainder=is_others or failures.is_remainder,
-                    is_gone=not is_others and version not in running,
-                )
+        def row_of(key: _Key) -> FailingRoute:
+            failures = routes[key]
+            is_others = key == _OTHERS
+            return FailingRoute(
+                service=name,
+                route=key.route,
+                version=key.version,
+                failures=sum(failures.statuses.values()),
+                statuses={} if is_others else failures.statuses,
+                instances=sorted(failures.instances[-_INSTANCES_MAX:]),
+                has_more_instances=len(failures.instances) > _INSTANCES_MAX,
+                first_ms=clock.unix_ms(failures.first_s),
+                last_ms=clock.unix_ms(failures.last_s),
+                is_remainder=is_others or failures.is_remainder,
+                is_gone=not is_others and key.version not in running,
             )
-        return listed
 
-    def urgency_of(self, rows: list[FailingRoute], now_s: float) -> _Urgency:
-        """Return how much a route fails now, given the rows that ``of`` has listed for it."""
-        routes = self.services[rows[0].service]
-        keys = [_Key(row.route, row.version) for row in rows]
-        return _urgencies({key: routes[key] for key in keys}, now_s)[rows[0].route]
+        by_route = groupby(sorted(routes, key=order, reverse=True), key=lambda key: key.route)
+        return [ListedRoute(urgencies[route], list(map(row_of, keys))) for route, keys in by_route]
 
     def expire(self, now_s: float) -> Steps[None]:
         """Forget the routes that have not failed for ``RETAINED_S``."""
@@ -329,8 +325,7 @@ class _RankedRoute(NamedTuple):
 
 def select_worst(
     routes: FailingRoutes,
-    clock: TrafficClock,
-    routes_of: Callable[[ServiceName], list[FailingRoute]],
+    routes_of: Callable[[ServiceName], list[ListedRoute]],
     last_rejected: Callable[[ServiceName], str | None],
     shows: Callable[[str], bool],
 ) -> Steps[list[FailingRoute]]:
@@ -340,10 +335,14 @@ def select_worst(
     """
     worst = list[_RankedRoute]()
     for name in filter(shows, list(routes.services)):
-        listed = [row for row in routes_of(name) if not row.is_gone]
-        for place, rows in enumerate(_notable(listed, last_rejected(name))):
-            urgency = routes.urgency_of(rows, clock.now_s())
-            worst.append(_RankedRoute(place, urgency, rows, len(listed)))
+        listed = [
+            ListedRoute(urgency, current)
+            for urgency, rows in routes_of(name)
+            if (current := [row for row in rows if not row.is_gone])
+        ]
+        row_count = sum(len(route.rows) for route in listed)
+        for place, route in enumerate(_notable(listed, last_rejected(name))):
+            worst.append(_RankedRoute(place, route.urgency, route.rows, row_count))
         # Each service gets its first route before any gets a second one.
         worst.sort(key=lambda ranked: (-ranked.place, ranked.urgency), reverse=True)
         del worst[_WORST_ROUTES:]
@@ -356,11 +355,13 @@ def select_worst(
     return [msgspec.structs.replace(row, more=more[row.service]) for row in selected]
 
 
-def _notable(listed: list[FailingRoute], rejected: str | None) -> list[list[FailingRoute]]:
-    """Return the rows of the first routes that fail often, and of the ``rejected`` version's."""
+def _notable(listed: list[ListedRoute], rejected: str | None) -> list[ListedRoute]:
+    """Return the first routes that fail often, and the first of the ``rejected`` version."""
     # Leave out the entry without a route, which only sums up all other failures.
-    routes = [list(rows) for route, rows in groupby(listed, key=lambda row: row.route) if route]
-    frequent = [rows for rows in routes if sum(row.failures for row in rows) >= FAILURES_MIN]
-    notable = frequent[:_ROUTES_PER_SERVICE]
-    of_rejected = [rows for rows in routes if any(row.version == rejected for row in rows)]
-    return notable + [rows for rows in of_rejected[:1] if rows not in notable]
+    routes = [route for route in listed if route.rows[0].route]
+    frequent = [each for each in routes if sum(row.failures for row in each.rows) >= FAILURES_MIN]
+    # A pattern can rank above the worst routes, but must not take their places.
+    named = [each for each in frequent if not any(row.is_remainder for row in each.rows)]
+    chosen = [*named[:_ROUTES_PER_SERVICE], *frequent[:_ROUTES_PER_SERVICE]]
+    chosen += [each for each in routes if any(row.version == rejected for row in each.rows)][:1]
+    return [route for route in routes if route in chosen]

@@ -57,7 +57,7 @@ def cost_of_attempts(
         entries = len(row.counts.latency) + len(row.counts.statuses)
         cost += 1 + entries // _ENTRIES_PER_UNIT
     for row in rows_with_errors:
-        cost += _ROUTE_COST * len(row.routes)
+        cost += _ROUTE_COST * len(row.all_routes)
     return cost
 
 
@@ -85,7 +85,7 @@ def validate_report(report: TrafficReport) -> None:
             field="calls",
         )
 
-    _validate_routes([row for rows in report.services.values() for row in rows if row.routes])
+    _validate_routes([row for rows in report.services.values() for row in rows if row.all_routes])
     for rows in report.services.values():
         for row in rows:
             if not _are_valid_counts(row.counts):
@@ -105,7 +105,7 @@ def validate_report(report: TrafficReport) -> None:
 def _has_valid_routes(row: InstanceCounts) -> bool:
     return all(
         is_route(route) and status in FAILURES and 0 < count <= row.counts.errors
-        for route, status, count in row.routes
+        for route, status, count in row.all_routes
     )
 
 
@@ -140,7 +140,7 @@ def _are_valid_statuses(counts: Counts) -> bool:
 
 
 def _validate_routes(rows: list[InstanceCounts]) -> None:
-    count = sum(len(row.routes) for row in rows)
+    count = sum(len(row.all_routes) for row in rows)
     if count > ROUTES_PER_REPORT_MAX or not all(map(_has_valid_routes, rows)):
         raise Invalid(
             f"The routes are invalid. Send at most {ROUTES_PER_REPORT_MAX}, each with up to "

@@ -28,7 +28,7 @@ from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
-from waypost._server.features.traffic.failing_routes import FailingRoutes, select_worst
+from waypost._server.features.traffic.failing_routes import FailingRoutes, ListedRoute, select_worst
 from waypost._server.features.traffic.instance_calls import InstanceCalls
 from waypost._server.features.traffic.last_calls import LastCalls
 from waypost._server.features.traffic.report_limits import (
@@ -240,6 +240,9 @@ class Traffic:
 
     def routes_of(self, name: ServiceName) -> list[FailingRoute]:
         """Return a service's failing routes. The caller must check that the reader may see them."""
+        return [row for route in self._listed_routes(name) for row in route.rows]
+
+    def _listed_routes(self, name: ServiceName) -> list[ListedRoute]:
         if name not in self._routes.services:
             return []
         instances = len(self._catalog().service(name) or ())
@@ -248,7 +251,7 @@ class Traffic:
 
     def worst_routes(self, shows: Callable[[str], bool]) -> Steps[list[FailingRoute]]:
         """Return the routes that fail most now, among the services that ``shows`` accepts."""
-        return select_worst(self._routes, self._clock, self.routes_of, self._last_rejected, shows)
+        return select_worst(self._routes, self._listed_routes, self._last_rejected, shows)
 
     def _last_rejected(self, name: ServiceName) -> str | None:
         """Return the version that a rollout of the service has rejected most recently, if any."""

@@ -8,6 +8,7 @@ from tests.unit.server.api.tokens import enforce, token_for
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.native.commands import Deregister
 from waypost._base.protocol.reports.attempt_keys import FAILED
+from waypost._base.protocol.reports.routes import FIRST_ROUTES_MAX, ROUTES_PER_REPORT_MAX
 from waypost._base.protocol.reports.tally import Tally
 from waypost._base.protocol.reports.traffic import (
     Counts,
@@ -17,7 +18,7 @@ from waypost._base.protocol.reports.traffic import (
 )
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
-from waypost._server.features.traffic.failing_routes import RETAINED_S, ROUTES_MAX
+from waypost._server.features.traffic.failing_routes import COUNTED_MAX, RETAINED_S, ROUTES_MAX
 from waypost._server.features.traffic.report_limits import validate_report
 from waypost.errors import Invalid
 
@@ -79,6 +80,53 @@ async def test_slugs_are_merged_without_hiding_a_frequent_sibling() -> None:
 
 
 @pytest.mark.grants("operate")
+@pytest.mark.parametrize("rounds_per_report", [1, 4, 12])
+@pytest.mark.parametrize("instances", [1, 4])
+async def test_worst_routes_keep_their_names_and_counts(
+    instances: int, rounds_per_report: int
+) -> None:
+    failures = {f"GET /api/page{number}": 5 for number in range(20)}
+    worst = {"GET /api/pay": 12, "GET /api/*": 11, "GET /api/cart": 10}
+    failures |= worst
+    async with traffic_harness() as harness:
+        tally = Tally()
+        for number in range(12):
+            for route in (route for route, count in failures.items() if number < count):
+                tally.count_failure(
+                    ("orders", f"o-{number % instances}", "1", "503", FAILED), route
+                )
+            if (number + 1) % rounds_per_report == 0:
+                (report,) = tally.take_reports("proxy", "shop", 1)
+                assert sum(len(row.routes) for row in report.services["orders"]) <= FIRST_ROUTES_MAX
+                validate_report(report)
+                harness.traffic.accept(None, report)
+
+        *named, others = shown(harness)
+        assert named[:3] == list(worst.items())
+        assert named == [(route, failures[route]) for route, _ in named]
+        assert others == ("", 13 * 5)
+        assert "GET /api/pay: 12 " in await described(harness.address, "orders")
+
+
+@pytest.mark.grants("operate")
+async def test_flood_of_routes_stays_bounded_and_hides_no_frequent_one() -> None:
+    worst = [f"GET /blog/{name}" for name in ("feed", "new", "top")]
+    async with traffic_harness() as harness:
+        for number in range(400):
+            fail(harness, f"GET /blog/post-{number}", 1)
+            if number % 20 == 0:
+                for route in worst:
+                    fail(harness, route, 1)
+
+        routes = harness.traffic._routes
+        assert len(routes.services["orders"]) == routes._limit.total <= COUNTED_MAX
+        assert sum(count for _, count in shown(harness)) == 460
+        pattern, *named = (await harness.get("overview"))["routes"]
+        assert (pattern["route"], pattern["is_remainder"]) == ("GET /blog/*", True)
+        assert {row["route"]: row["failures"] for row in named} == dict.fromkeys(worst, 20)
+
+
+@pytest.mark.grants("operate")
 async def test_route_of_a_rejected_version_outlasts_later_failures() -> None:
     async with traffic_harness() as harness:
         fail(harness, PAY, 2)
@@ -110,7 +158,8 @@ async def test_cut_list_has_both_versions_of_each_route(count: int) -> None:
         pairs = {(row["route"], row["version"]) for row in rows if row["route"]}
         assert pairs == {(route, version) for route in routes for version in "12"}
     assert sum(row["failures"] for row in full) == 20 * count
-    assert (len(cut), cut[0]["more"]) == (6, len(full) - 6)
+    assert sum(not row["is_remainder"] for row in cut) == 6
+    assert cut[0]["more"] == len(full) - len(cut)
     assert all(row["is_remainder"] is ("page" not in row["route"]) for row in full)
     assert text.count("(version ") == sum(bool(row["route"]) for row in full)
     assert ("other routes like GET /*" in text) is (count > ROUTES_MAX)
@@ -193,7 +242,7 @@ async def test_route_reaches_no_problem_metric_or_bundle() -> None:
         [("x" * 201, "503", 1)],
         [(PAY, "404", 1)],
         [(PAY, "503", 2)],
-        [(PAY, "503", 1)] * 33,
+        [(PAY, "503", 1)] * (ROUTES_PER_REPORT_MAX + 1),
     ],
 )
 def test_invalid_route_is_refused(routes: list[tuple[str, str, int]]) -> None:
