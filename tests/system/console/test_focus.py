@@ -66,6 +66,45 @@ def test_link_of_a_removed_row_passes_its_focus_to_no_other(api: httpx2.Client, 
     expect(page.locator("a:focus")).to_have_count(0)
 
 
+def test_focus_stays_in_the_list_when_its_row_moves_to_the_next_page(
+    api: httpx2.Client, page: Page
+) -> None:
+    for number in range(20):
+        register(api, "paged", f"i-{number}")
+    show(page, api, "service?service=paged")
+    links = page.locator(".instances a.id")
+    page.locator(".instances").get_by_role("link", name="i-19").focus()
+
+    for name in "ab":  # The focus must also outlast the next refresh.
+        register(api, "paged", name, "critical")
+        expect(links.get_by_text(name, exact=True)).to_be_visible()
+        expect(page.locator(".instances tbody")).to_be_focused()
+    page.keyboard.press("Tab")
+
+    expect(links.first).to_be_focused()
+
+
+@pytest.mark.parametrize("is_aborted_elsewhere", [False, True])
+def test_focus_stays_in_the_card_of_an_aborted_rollout(
+    api: httpx2.Client, page: Page, is_aborted_elsewhere: bool
+) -> None:
+    service = f"aborted-{is_aborted_elsewhere:d}"
+    register(api, service, "a")
+    api.put(f"rollouts/{service}", json={"version": "2"}).raise_for_status()
+    show(page, api, f"service?service={service}")
+    expect(page.locator("h1")).to_have_text(service)
+    card = page.locator(".rollout")
+    card.get_by_role("button", name="Abort").press("Enter")
+
+    if is_aborted_elsewhere:
+        api.post(f"rollouts/{service}", json={"action": "abort"}).raise_for_status()
+        expect(card.locator("button")).to_have_count(0)
+    page.keyboard.press("Escape" if is_aborted_elsewhere else "Enter")
+
+    expect(card.locator("button")).to_have_count(0)
+    expect(card.locator(":focus")).to_have_count(1)
+
+
 def test_button_keeps_its_key_across_a_dialog(api: httpx2.Client, page: Page) -> None:
     def create(key: str) -> None:
         api.post("keys", json={"key": key, "value": "", "revision": 0}).raise_for_status()

@@ -62,7 +62,31 @@ function partnersOf(wanted, present) {
   return [partners, unused];
 }
 
+/**
+ * Returns a function that, if the element that has the focus now is gone by then, focuses what is left
+ * around it. That is never another control, which the next key press would activate by mistake.
+ */
+export function focusKeeper() {
+  const around = [];
+  for (let each = document.activeElement; each && each !== document.body; each = each.parentElement) around.push(each);
+  const isLost = () => document.activeElement === document.body || document.activeElement.closest("dialog:not([open])");
+  return () => {
+    if (around[0]?.isConnected) return;
+    for (const each of around) {
+      if (!each.isConnected || !isLost()) continue;
+      if (!each.hasAttribute("tabindex")) each.tabIndex = -1;
+      each.focus({ preventScroll: true });
+    }
+  };
+}
+
 export function update(parent, ...children) {
+  const keepFocus = focusKeeper();
+  patch(parent, children);
+  keepFocus();
+}
+
+function patch(parent, children) {
   const wanted = nodes(children).map((each) => (each instanceof Node ? each : new Text(each)));
   const [partners, unused] = partnersOf(wanted, [...parent.childNodes]);
   for (const node of unused) node.remove();
@@ -80,7 +104,8 @@ export function update(parent, ...children) {
 function makeAlike(present, node) {
   if (present.adopt) return present.adopt(node); // The element manages its own content.
   for (const name of present.getAttributeNames()) {
-    if (!node.hasAttribute(name)) present.removeAttribute(name);
+    const holdsFocus = name === "tabindex" && present === document.activeElement;
+    if (!node.hasAttribute(name) && !holdsFocus) present.removeAttribute(name);
   }
   for (const { name, value } of node.attributes) {
     if (present.getAttribute(name) !== value) set(present, name, value);
@@ -89,7 +114,7 @@ function makeAlike(present, node) {
   if (node.type === "range") present.value = node.getAttribute("value");
   const selected = node.nodeName === "SELECT" && node.value;
   const wasSelected = selected !== false && present.querySelector("[selected]")?.value;
-  update(present, [...node.childNodes]);
+  patch(present, [...node.childNodes]);
   // Once the user has chosen an option, the attribute no longer selects one, as after the Back button.
   if (selected !== wasSelected) present.value = selected;
 }

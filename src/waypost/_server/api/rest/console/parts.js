@@ -1,7 +1,7 @@
 // UI components shared by several views.
 
 import { amendPlace, link, place, refresh } from "./api.js";
-import { h, update } from "./dom.js";
+import { focusKeeper, h, update } from "./dom.js";
 import { hasSuccesses, trafficTone } from "./figures.js";
 import { stateWord, t, timeText, withOriginal } from "./words.js";
 
@@ -267,6 +267,8 @@ export function confirm(label, what, effect, act, ...fields) {
     submit,
     button(t("Cancel", "取消"), () => dialog.close()),
   );
+  // A refresh may remove the button to which the browser would return the focus.
+  if (!dialog.open) dialog.onclose = focusKeeper();
   dialog.replaceChildren(
     h(
       "form",
