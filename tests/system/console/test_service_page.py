@@ -127,6 +127,25 @@ def test_dialogs_mark_a_rejected_version_and_do_not_propose_it(console: Console)
     expect(console.ask("Set split").locator("label", has_text="rejected")).to_contain_text("2.0")
 
 
+def test_dialog_does_not_propose_a_promoted_version(console: Console) -> None:
+    register_two_versions(console, "promoted")
+    console.registry.promote_rollout("promoted", "2.0")
+    console.open("service?service=promoted")
+    dialog = console.ask("Start rollout")
+    expect(dialog.get_by_label("New version")).to_have_value("")
+    expect(dialog).to_contain_text("2.0. Another rollout of it would cut its share")
+
+
+def test_phone_shows_the_version_of_each_instance(console: Console) -> None:
+    register_two_versions(console, "phone")
+    console.page.set_viewport_size({"width": 390, "height": 900})
+    console.open("service?service=phone")
+    for version in "1.0", "2.0":
+        expect(console.page.locator(".instances").get_by_text(version, exact=True)).to_be_visible()
+    assert faults_of(console.page) == []
+    console.page.set_viewport_size({"width": 1280, "height": 900})
+
+
 def test_dialog_keeps_its_target(console: Console) -> None:
     page, path = console.page, f"{console.url}api/v1/splits/kept"
     register_two_versions(console, "kept")

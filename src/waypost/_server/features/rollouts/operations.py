@@ -73,6 +73,7 @@ class RolloutOperations:
             require(SetRouting(service, None))
         await self._node.barrier()  # A stale "completed" could let a pipeline go on.
 
+        was_accepted = request.version in self._node.catalog.rule_of(service).accepted
         if request.action == "start":
             await self._start(self._with_declared_plan(request), client)
         elif request.action == "cancel":
@@ -85,7 +86,9 @@ class RolloutOperations:
         status = await self._status(service)
         if status is None:
             raise _unknown(service)
-        return await self._with_warning(status) if request.action == "start" else status
+        if request.action == "start":
+            return await self._with_warning(status, was_accepted=was_accepted)
+        return status
 
     async def listed(self) -> RolloutList:
         """Return the latest rollout of each service that the principal may resolve."""
@@ -290,7 +293,7 @@ class RolloutOperations:
                     "deploy the old version again, or set a split if it still runs."
                 )
 
-    async def _with_warning(self, status: RolloutStatus) -> RolloutStatus:
+    async def _with_warning(self, status: RolloutStatus, *, was_accepted: bool) -> RolloutStatus:
         """Warn if a rollout that has just started looks like a mistake, or may not be measured.
 
         The warning does not say whether a witness exists, because only admins may know that.
@@ -307,6 +310,11 @@ class RolloutOperations:
             warning = (
                 f"Version {version} is now the canary, so a newer version gets most calls. To go "
                 "back instead, promote this canary, and then set a split or stop the newer version."
+            )
+        elif was_accepted and version in fleet.running and others:
+            warning = (
+                f"Version {version} was already accepted. As a canary, it gets fewer calls again. "
+                f"To undo that, run 'waypost rollout promote {command_argument(status.service)}'."
             )
         elif silent := [name for name in status.witnesses if tenant_of(name) not in callers]:
             warning = (

@@ -260,6 +260,14 @@ async def test_rollout_of_an_older_version_warns() -> None:
         assert "a newer version gets most calls" in (await web.start(version="1")).warning
 
 
+async def test_rollout_of_an_accepted_version_warns() -> None:
+    async with called_service() as web:
+        assert "already accepted" not in (await web.start()).warning
+        await web.act("promote")
+
+        assert "Version 2 was already accepted" in (await web.start()).warning
+
+
 @pytest.mark.parametrize("version", ["1", "typo"])
 async def test_only_a_newer_version_overtakes_a_canary(version: str) -> None:
     async with called_service() as web:

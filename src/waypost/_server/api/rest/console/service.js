@@ -205,7 +205,7 @@ function instanceCard({ instances, total, uncertain, failures = [], error }, tra
   const headings = [
     t("Instance", "实例"),
     t("Health", "健康状态"),
-    optional(t("Version", "版本")),
+    { text: t("Version", "版本"), kind: "version" },
     { text: t("Address", "地址"), kind: "optional.address" },
     optional(t("Zone", "可用区")),
     optional(t("Tags", "标签")),

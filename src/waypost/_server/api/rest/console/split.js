@@ -136,10 +136,11 @@ const remove = (split) =>
   );
 
 function start(split, versions) {
-  const { service, rejected } = split;
+  const { service, rejected, rollout } = split;
   const names = versions.filter((each) => each.name && each.instances).map((each) => each.name);
-  // If the newest version is rejected, the next one is older, and no better a proposal.
-  const proposed = names.length > 1 && !rejected.includes(names.at(-1)) && names.at(-1);
+  // If the newest version has had its verdict, the next one is older, and no better a proposal.
+  const accepted = rollout?.state === "completed" && rollout.version;
+  const proposed = names.length > 1 && ![accepted, ...rejected].includes(names.at(-1)) && names.at(-1);
   const field = (text, name, attributes) => h("label", text, h("input", { name, ...attributes }));
   // An empty field is not sent, so its placeholder only shows the default of the node.
   const number = (text, name, placeholder) => field(text, name, { type: "number", min: 0, step: "any", placeholder });
@@ -166,7 +167,13 @@ function start(split, versions) {
     ),
     async (form) => (await change(split, "PUT", "rollouts", bodyOf(form))).warning || null,
     field(t("New version", "新版本"), "version", { required: true, value: proposed }),
-    ...(rejected.length ? [h("p", badge("rejected"), rejected.map(versionText).join(", "))] : []),
+    accepted &&
+      h(
+        "p",
+        badge("accepted"),
+        t(`${accepted}. Another rollout of it would cut its share to the first step.`, `${accepted}。再次发布会使其份额降回第一步。`),
+      ),
+    rejected.length > 0 && h("p", badge("rejected"), rejected.map(versionText).join(", ")),
     h(
       "div.fields",
       field(t("Steps (%)", "各步份额（%）"), "steps", { placeholder: "5, 25, 50", pattern: "[0-9., ]+" }),
