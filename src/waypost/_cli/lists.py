@@ -247,7 +247,7 @@ async def list_workers(registry: waypost.Registry) -> None:
     rows = (
         (
             worker.name,
-            output.styled(worker.state, _PROGRAM_STYLES.get(worker.state, "")),
+            output.styled(worker.label, _PROGRAM_STYLES.get(worker.label, "")),
             _running_text(worker),
             _of_running(worker, "version"),
             _hosts_text(worker),
@@ -316,7 +316,7 @@ def _hosts_text(worker: ProgramHealth) -> str:
 
     running = [run for run in worker.runs if run.state == "running"]
     running.sort(key=lambda run: (run.is_standby, run.host))
-    hosts = [f"{run.host} ({'standby' if run.is_standby else 'active'})" for run in running]
+    hosts = [f"{run.host} ({run.role})" for run in running]
     return ", ".join(hosts) or "-"
 
 

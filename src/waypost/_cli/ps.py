@@ -15,6 +15,7 @@ from waypost._base.protocol.native.placements import (
     PlacementHealth,
     PlacementState,
 )
+from waypost._base.protocol.native.programs import role_of
 from waypost._base.protocol.native.wire import Inspect
 from waypost._cli import output
 from waypost._cli.client_commands import client_command
@@ -64,7 +65,7 @@ async def ps(registry: waypost.Registry, application: str) -> None:
         output.print_warning("This node is cut off from its cluster, so its view may be outdated.")
         placements = [each for health in listed.applications for each in health.placements]
         if any(placement.is_singleton for placement in placements):
-            output.print_warning("A singleton that is shown as active stops without a quorum.")
+            output.print_warning("A singleton stops unless it can reach a quorum.")
     for number, health in enumerate(listed.applications):
         if number:
             output.echo("")
@@ -108,7 +109,7 @@ def _print_application(application: ApplicationHealth) -> None:
 
 def _row_of(placement: PlacementHealth) -> list[str | Text]:
     count = f"{placement.wanted} \N{MULTIPLICATION SIGN} " if placement.wanted else ""
-    style = "" if placement.label == "standby" else _STYLES.get(placement.state, "")
+    style = "" if placement.label in ("standby", "unknown") else _STYLES.get(placement.state, "")
     return [
         placement.machine,
         placement.program,
@@ -128,7 +129,9 @@ def _replicas_text(placement: PlacementHealth) -> str:
         version = "" if group.version == placement.version else f" ({group.version})"
         state: str = group.state
         if placement.is_singleton and placement.kind == "worker":
-            state = "standby" if placement.is_standby else "active"
+            state = role_of(
+                is_standby=placement.is_standby, is_unconfirmed=placement.is_unconfirmed
+            )
         parts.append(f"{group.count} {state}{version}")
     return ", ".join(parts) or "-"
 

@@ -77,7 +77,9 @@ def test_unknown_application_is_an_error(cli: Cli, address: str) -> None:
     assert "no record of 'shpo'" in result.err
 
 
-def test_commands_show_which_replica_of_a_singleton_is_active(cli: Cli) -> None:
+def test_commands_show_which_replica_of_a_singleton_is_active(
+    cli: Cli, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cli.env["COLUMNS"] = "200"
     with server_in_thread() as node:
         node.submit(node.server.registry.write(singleton_commands())).result()
@@ -91,3 +93,7 @@ def test_commands_show_which_replica_of_a_singleton_is_active(cli: Cli) -> None:
         assert re.search(r"m1 mail .* 1 standby standby .* m2 mail .* 1 active running", rows)
         assert "mail on m1: It exceeded its memory limit of 500M" in rows
         assert "m2 (active), m1 (standby)" in shown("list", "workers")
+
+        monkeypatch.setattr(type(node.server.node), "is_cut_off", True)
+        assert shown("ps").count("1 unknown unknown") == 2
+        assert "m2 (unknown), m1 (unknown)" in shown("list", "workers")

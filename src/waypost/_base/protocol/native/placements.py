@@ -70,7 +70,8 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     is_paused: bool = False
     """Whether the program has ``replicas = 0`` here. Without a process, it is then ``done``."""
     label: str = ""
-    """The state for people: ``crashing``, ``paused``, ``standby``, ``missed``, or ``state``."""
+    """The state for people: ``crashing``, ``paused``, ``standby``, ``unknown``, ``missed``, or
+    ``state``."""
     is_singleton: bool = False
     """Whether the program runs on at most one machine at a time."""
     is_standby: bool = False
@@ -79,6 +80,8 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a scheduled run of the job has not started. The state is then ``failed``."""
     why: str = ""
     """Advice after a recent kill at the memory limit, or for a standby whose worker is down."""
+    is_unconfirmed: bool = False
+    """Whether the node cannot tell if a singleton worker's replica still has its role here."""
 
     def __post_init__(self) -> None:
         # Decoding runs this too, which completes the response of a node that sends no label.
@@ -87,6 +90,8 @@ class PlacementHealth(msgspec.Struct, frozen=True, kw_only=True):
             label = "crashing"
         elif self.is_paused and label == "done":
             label = "paused"
+        elif self.is_unconfirmed and label == "running":
+            label = "unknown"
         elif self.is_standby and label == "running":
             label = "standby"
         elif self.is_missed and label == "failed":

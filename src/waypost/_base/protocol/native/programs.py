@@ -19,6 +19,7 @@ MEMORY_ADVICE: Final = "Raise its memory in the file and deploy, or make it use 
 ProgramState = Literal[
     "running", "degraded", "down", "absent", "succeeded", "failed", "overdue", "never ran"
 ]
+Role = Literal["active", "standby", "unknown"]
 
 
 class ProgramRun(msgspec.Struct, frozen=True, gc=False):
@@ -37,6 +38,16 @@ class ProgramRun(msgspec.Struct, frozen=True, gc=False):
     """How the run has failed, such as "exited with code 3", or "" if it has not."""
     is_standby: bool = False
     """Whether the run is a singleton worker's, and waits for the lock to start the program."""
+    is_unconfirmed: bool = False
+    """Whether the run is a singleton worker's, and the node cannot tell if it still has its role.
+
+    That is so if the node has no quorum, or has lost contact with the run or with the run's node.
+    """
+
+    @property
+    def role(self) -> Role:
+        """The role of a singleton worker's running replica."""
+        return role_of(is_standby=self.is_standby, is_unconfirmed=self.is_unconfirmed)
 
 
 class ProgramHealth(msgspec.Struct, frozen=True):
@@ -73,11 +84,24 @@ class ProgramHealth(msgspec.Struct, frozen=True):
     """Whether the program runs on at most one machine at a time."""
     is_missed: bool = False
     """Whether a scheduled run of the job has not started. It is then ``overdue`` or ``failed``."""
+    is_paused: bool = False
+    """Whether the program has ``replicas = 0`` and no process. It is then ``absent``."""
+    label: str = ""
+    """The state for people: ``missed``, ``paused``, ``unknown``, or ``state``.
 
-    @property
-    def label(self) -> str:
-        """The state as it is shown to people: ``missed``, or else ``state``."""
-        return "missed" if self.is_missed else self.state
+    A singleton worker is ``unknown`` instead of ``running`` if its active run is unconfirmed.
+    """
+
+    def __post_init__(self) -> None:
+        # Decoding runs this too, which completes the response of a node that sends no label.
+        label = self.label or self.state
+        if self.is_missed:
+            label = "missed"
+        elif self.is_paused:
+            label = "paused"
+        elif label == "running" and any(r.is_unconfirmed and not r.is_standby for r in self.runs):
+            label = "unknown"
+        msgspec.structs.force_setattr(self, "label", label)
 
 
 class ProgramList(msgspec.Struct, frozen=True):
@@ -85,6 +109,13 @@ class ProgramList(msgspec.Struct, frozen=True):
 
     programs: list[ProgramHealth]
     """The programs in the order of their names, those with a problem first."""
+
+
+def role_of(*, is_standby: bool, is_unconfirmed: bool) -> Role:
+    """Return the role of a singleton worker's replica, as it is shown to people."""
+    if is_unconfirmed:
+        return "unknown"
+    return "standby" if is_standby else "active"
 
 
 def has_crashed(failure: str) -> bool:

@@ -42,7 +42,7 @@ from waypost._base.protocol.problems import NodeProblem
 from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.configuration.applications import Replica, is_deploying, replicas_of
 from waypost._server.catalog.configuration.runs import split_runs
-from waypost._server.catalog.state import Catalog, StoredApplication
+from waypost._server.catalog.state import StoredApplication
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.applications.missed_runs import missed_machines
 from waypost._server.features.applications.programs import (
@@ -52,7 +52,7 @@ from waypost._server.features.applications.programs import (
     recent_memory_kills,
     worker_loops,
 )
-from waypost._server.features.applications.singletons import roles_of
+from waypost._server.features.applications.singletons import Roles, roles_of, unconfirmed_runs
 from waypost._server.features.diagnostics.crashes import Losses
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.registry.metrics import Metric, metric
@@ -107,14 +107,15 @@ class _Comparison:
 
     def __init__(
         self,
-        catalog: Catalog,
+        node: Node,
         losses: Losses,
         has_lost_paths: HasLostPaths,
         programs: ProgramStates,
         stored: StoredApplication,
         now_ms: int,
     ) -> None:
-        self._catalog = catalog
+        self._node = node
+        self._catalog = node.catalog
         self._losses = losses
         self._has_lost_paths = has_lost_paths
         self._programs = programs
@@ -157,7 +158,10 @@ class _Comparison:
         latest_runs = self._latest_job_runs(program)
 
         missed = missed_machines(self._stored, name)
-        standbys = self._standby_machines(program)
+        running, _ = split_runs(self._catalog, program.service)
+        roles = roles_of(self._catalog, program.service, running)
+        standbys = _standby_machines(program, roles)
+        unconfirmed = {_machine_of(program, run) for run in unconfirmed_runs(self._node, roles)}
         memory_kills = self._memory_kills(program, latest_runs)
         why_down = self._programs.why_down(program.service)
 
@@ -171,6 +175,7 @@ class _Comparison:
                 label="",
                 is_singleton=bool(standbys) or self._is_singleton(program),
                 is_standby=machine in standbys,
+                is_unconfirmed=machine in unconfirmed,
                 is_missed=is_missed,
                 why=memory_kills.get(machine, ""),
             )
@@ -184,15 +189,6 @@ class _Comparison:
         table = self._catalog.declarations
         entry = table.workers.get(program.service) or table.jobs.get(program.service)
         return entry is not None and entry.singleton
-
-    def _standby_machines(self, program: RecordedProgram) -> set[str]:
-        running, _ = split_runs(self._catalog, program.service)
-        roles = roles_of(self._catalog, program.service, running)
-
-        machines = {_machine_of(program, run) for run in roles.standbys}
-        if roles.active is not None:
-            machines.discard(_machine_of(program, roles.active))
-        return machines
 
     def _memory_kills(
         self, program: RecordedProgram, latest_runs: dict[str, Run]
@@ -348,6 +344,13 @@ class _Comparison:
 
 def _machine_of(program: RecordedProgram, run: Run) -> str:
     return program.current_name(short_name(run.host))
+
+
+def _standby_machines(program: RecordedProgram, roles: Roles) -> set[str]:
+    machines = {_machine_of(program, run) for run in roles.standbys}
+    if roles.active is not None:
+        machines.discard(_machine_of(program, roles.active))
+    return machines
 
 
 def _has_succeeded(ended: Run) -> bool:
@@ -559,7 +562,7 @@ class PlacementStates:
 
             now_ms = self._node.writes.cluster_ms(self._node.clock())
             comparison = _Comparison(
-                catalog, self._losses, self._has_lost_paths, self._programs, stored, now_ms
+                self._node, self._losses, self._has_lost_paths, self._programs, stored, now_ms
             )
             application = yield from comparison.application()
 

@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from waypost._base.protocol.native.declarations import EntryKind
 from waypost._base.protocol.native.programs import (
     KILLED_AT_STOP,
     MEMORY_ADVICE,
@@ -31,7 +32,7 @@ from waypost._server.catalog.configuration.runs import CRASH_GAP_MS, split_runs
 from waypost._server.catalog.state import Applied, Catalog
 from waypost._server.catalog.tables.declarations import Run
 from waypost._server.features.applications.missed_runs import MissedRuns, missed_machines_of
-from waypost._server.features.applications.singletons import Roles, roles_of
+from waypost._server.features.applications.singletons import Roles, roles_of, unconfirmed_runs
 from waypost._server.features.diagnostics.crashes import LOOP_CRASHES, clock_text, is_replaced
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
@@ -316,7 +317,7 @@ class ProgramStates:
         states = [
             ({"program": program.name, "kind": program.kind, "state": state}, 1.0)
             for program in await self.list_states(shows)
-            for state in self._faulty.get(program.name, [program.label])
+            for state in self._faulty.get(program.name, [program.state])
         ]
         return [metric("waypost_program_state", states)]
 
@@ -335,7 +336,9 @@ class ProgramStates:
         running, ended = split_runs(catalog, name)
         roles = roles_of(catalog, name, running)
         minimum = None
-        if not running and is_paused(catalog, "workers" if kind == "worker" else "jobs", name):
+        table: EntryKind = "workers" if kind == "worker" else "jobs"
+        has_paused = not running and is_paused(catalog, table, name)
+        if has_paused:
             self._grace.update(name, has_fault=False)
             minimum = 0 if kind == "worker" else None
             state, why = _Verdict("absent", "It is paused, because it has replicas = 0.")
@@ -365,10 +368,15 @@ class ProgramStates:
             running = running[-_LISTED_MAX:]
             ended = ended[-1:]
 
-        runs = [_view(run, is_running=True, is_standby=run in roles.standbys) for run in running]
-        runs += [_view(run, is_running=False) for run in reversed(ended)]
+        unconfirmed = unconfirmed_runs(self._node, roles)
+        runs = [
+            replace(_view(run), is_standby=run in roles.standbys, is_unconfirmed=run in unconfirmed)
+            for run in running
+        ]
+        runs += map(_ended_view, reversed(ended))
+        is_missed = "missed" in faults
         return ProgramHealth(
-            name, kind, state, why, count, minimum, runs, is_singleton, is_missed="missed" in faults
+            name, kind, state, why, count, minimum, runs, is_singleton, is_missed, has_paused
         )
 
     def why_down(self, name: ServiceName) -> str:
@@ -453,13 +461,14 @@ def _may_reconnect(ended: Run) -> bool:
     return bool(ended.session)
 
 
-def _view(run: Run, *, is_running: bool, is_standby: bool = False) -> ProgramRun:
-    view = ProgramRun(
+def _view(run: Run) -> ProgramRun:
+    return ProgramRun(
         run.id, run.host, run.version, "running", run.time_ms, run.exit_code, failure=""
     )
-    if is_running:
-        return replace(view, is_standby=is_standby)
 
+
+def _ended_view(run: Run) -> ProgramRun:
+    view = _view(run)
     failure = _failure_of(run)
     if not failure:
         return replace(view, state="ended")

@@ -6,6 +6,7 @@ from waypost._base.protocol.access.key_names import full_key
 from waypost._base.protocol.native.programs import holder_name, singleton_key
 from waypost._server.catalog.state import Catalog
 from waypost._server.catalog.tables.declarations import Run
+from waypost._server.registry.node import Node
 from waypost.model import ServiceName, namespace_of
 
 
@@ -43,3 +44,21 @@ def roles_of(catalog: Catalog, name: ServiceName, running: list[Run]) -> Roles:
 
     is_singleton = worker.singleton or active is not None or bool(standbys)
     return Roles(is_singleton, active, tuple(standbys), is_locked=bool(holder))
+
+
+def unconfirmed_runs(node: Node, roles: Roles) -> list[Run]:
+    """Return the replicas that may have lost their roles, although the catalog still has them."""
+    runs = [run for run in (roles.active, *roles.standbys) if run is not None]
+    if not runs or node.is_cut_off:
+        return runs
+
+    # Only a run's own node hears from it.
+    away = {member.name for member in node.peers.members() if member.role == "away"}
+
+    def is_silent(run: Run) -> bool:
+        if (tracked := node.sessions.find(run.session)) is not None:
+            return tracked.suspect is not None
+        session = node.catalog.sessions.find(run.session)
+        return session is None or session.node in away
+
+    return list(filter(is_silent, runs))

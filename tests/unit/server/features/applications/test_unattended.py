@@ -18,6 +18,7 @@ from tests.support.applications import (
 from tests.support.nodes import LocalServer, running_server
 from tests.virtual.deployment import advance
 from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.native.admin_wire import MemberView
 from waypost._base.protocol.native.applications import Confirmation, RecordedProgram
 from waypost._base.protocol.native.commands import (
     Attach,
@@ -258,6 +259,24 @@ async def test_minute_of_standbys_is_a_problem(
     await advance(2)
     assert not problems(server)
     assert await labels(server) == ["standby", "running", "standby"]
+
+
+async def test_role_is_unknown_while_the_replicas_node_is_away(
+    server: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await start_singleton(server)
+    await write(server, Attach("m1", "dead", HOUR_MS, HOUR_MS), lock("m1"), lock("m2"))
+    assert await labels(server) == ["running", "standby", "standby"]
+
+    dead = MemberView("dead", 2, "", "away", votes=True, held=0, last_contact_ms=-1)
+    monkeypatch.setattr(type(server.node.peers), "members", lambda _: [dead])
+
+    assert await labels(server) == ["unknown", "standby", "standby"]
+    [health] = (await server.features.applications.programs("mail")).programs
+    assert (health.label, [run.role for run in health.runs]) == (
+        "unknown",
+        ["standby", "standby", "unknown"],
+    )
 
 
 async def test_standby_is_known_before_the_declaration_changes(server: LocalServer) -> None:

@@ -3,7 +3,7 @@
 import { get, link, namespace, session } from "./api.js";
 import { h } from "./dom.js";
 import { badge, card, paged, table } from "./parts.js";
-import { durationText, stateWord, t, withOriginal } from "./words.js";
+import { durationText, roleWord, stateWord, t, withOriginal } from "./words.js";
 
 const TONES = {
   healthy: "good",
@@ -28,7 +28,7 @@ function emptyNote() {
   if (session.name === "waypost-up")
     return [
       t("This page lists deployed applications, and waypost up deploys nothing. ", "此页面列出已部署的应用，而 waypost up 不进行部署。"),
-      h("a", { href: link("overview") }, t("See the running programs in the overview.", "请在总览中查看正在运行的程序。")),
+      h("a", { href: link("overview") }, t("See the running programs in the overview.", "请在概览中查看正在运行的程序。")),
     ];
   if (namespace()) return t("No application is deployed in this namespace.", "此命名空间中没有已部署的应用。");
   return `${t("The registry has no record of an application. Try: ", "注册中心还没有应用的记录。试试：")}waypost deploy`;
@@ -58,11 +58,11 @@ function note({ machine, program, why }) {
 
 function row(placement) {
   const { machine, program, kind, state, label, version, wanted, replicas, age_ms: ageMs, folder, build } = placement;
-  const role = placement.is_singleton && kind === "worker" && (placement.is_standby ? "standby" : "active");
-  const tone = label === "standby" ? "soft" : (TONES[state] ?? "soft");
+  const role = placement.is_singleton && kind === "worker" && roleWord(placement);
+  const tone = ["standby", "unknown"].includes(label) ? "soft" : (TONES[state] ?? "soft");
   const groupText = (group) => {
     const otherVersion = group.version === version ? "" : ` (${group.version})`;
-    return `${group.count} ${wordOf(role || group.state)}${otherVersion}`;
+    return `${group.count} ${role || wordOf(group.state)}${otherVersion}`;
   };
   return [
     machine,

@@ -2,7 +2,7 @@
 
 import { h } from "./dom.js";
 import { card, paged, table, time } from "./parts.js";
-import { stateWord, t, withOriginal } from "./words.js";
+import { roleWord, stateWord, t, withOriginal } from "./words.js";
 
 const TONES = {
   running: "good",
@@ -11,6 +11,17 @@ const TONES = {
   down: "bad",
   failed: "bad",
   overdue: "bad",
+  missed: "bad",
+};
+
+// The node explains these states in English, which follows the summary.
+const CHINESE_NOTES = {
+  degraded: "有副本缺失或出现故障。",
+  down: "没有持续工作的副本。",
+  failed: "最近一次运行失败。",
+  overdue: "本次运行尚未结束，下一次运行已到期。",
+  missed: "计划的运行已过期五分钟以上，仍未启动。",
+  paused: "已设置 replicas = 0。",
 };
 
 export function programCard(programs) {
@@ -27,26 +38,28 @@ export function programCard(programs) {
   return programs.length > 0 && card(t("Workers and jobs", "后台进程与任务"), table(headings, page.map(row)), pager);
 }
 
-function row({ name, kind, state, why, running, min_instances: minimum, runs, is_singleton: isSingleton, is_missed: isMissed }) {
+function row({ name, kind, label, why, running, min_instances: minimum, runs, is_singleton: isSingleton }) {
   const isWorker = kind === "worker";
   const ended = runs.find((each) => each.state !== "running");
   const shown = isWorker || !ended ? runs.filter((each) => each.state === "running") : [ended];
   const distinct = (field) => [...new Set(shown.map((each) => each[field]).filter(Boolean))].sort().join(", ") || "–";
+  const active = shown.filter((each) => !each.is_standby && !each.is_unconfirmed);
+  const note = why ? withOriginal(t("", CHINESE_NOTES[label]), why) : isWorker && workerNote(active, ended);
   return [
     h("strong", name),
     isWorker ? t("worker", "后台进程") : t("job", "任务"),
-    h(`span.badge.${TONES[state] ?? "soft"}`, stateText(isMissed ? "missed" : state, running)),
+    h(`span.badge.${TONES[label] ?? "soft"}`, stateText(label, running)),
     running < minimum ? t(`${running}, needs ${minimum}`, `${running}，需要 ${minimum}`) : `${running}`,
     distinct("version"),
     isWorker && isSingleton ? rolesText(shown) : distinct("host"),
-    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", why || (isWorker && workerNote(shown.filter((each) => !each.is_standby), ended)))],
+    [!isWorker && ended && [time(ended.time_ms), " "], h("span.soft", note)],
   ];
 }
 
 /** Lists the hosts of a singleton's replicas, the active one first. */
 function rolesText(replicas) {
   const sorted = replicas.toSorted((a, b) => a.is_standby - b.is_standby || a.host.localeCompare(b.host));
-  return sorted.map((each) => `${each.host} (${stateWord(each.is_standby ? "standby" : "active")})`).join(", ") || "–";
+  return sorted.map((each) => `${each.host} (${roleWord(each)})`).join(", ") || "–";
 }
 
 function stateText(state, running) {

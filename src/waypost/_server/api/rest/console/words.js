@@ -61,6 +61,7 @@ const STATES = {
   missed: "未按时启动",
   active: "主用",
   standby: "备用",
+  unknown: "未知",
   missing: "缺失",
   unrecorded: "未记录",
   deploying: "部署中",
@@ -72,6 +73,8 @@ const STATES = {
   done: "已完成",
 };
 export const stateWord = (state) => t(state.replace("_", " "), STATES[state] ?? state);
+/** Returns the role of a singleton's replica. Must match `role_of` in native/programs.py. */
+export const roleWord = (replica) => stateWord(replica.is_unconfirmed ? "unknown" : replica.is_standby ? "standby" : "active");
 
 const OF_DAY = new Intl.DateTimeFormat("sv", { timeStyle: "medium" });
 const DAY = new Intl.DateTimeFormat("sv");
