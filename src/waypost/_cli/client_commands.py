@@ -15,6 +15,7 @@ import click
 import waypost
 from waypost._base.os.terminal import visible_json, warn
 from waypost._base.protocol.access.connection_string import parse_connection_string, without_token
+from waypost._base.protocol.access.credentials import quotable
 from waypost._base.protocol.missing_sites import MissingSites
 from waypost._base.protocol.native.programs import ProgramHealth, not_a_service
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
@@ -178,7 +179,11 @@ def shown_server(server: str) -> str:
 
 def report_failure(error: WaypostError, what: str, server: str) -> int:
     """Print an error to stderr and return the matching exit code."""
-    server = shown_server(server)
+    addresses = list[str]()
+    with suppress(WaypostError):  # Any part of a malformed value may be a token.
+        addresses = [quotable(str(each)) for each in parse_connection_string(server).addresses]
+    server = ",".join(addresses)
+
     if is_json_chosen():
         report: dict[str, object] = {
             "code": error.code,
@@ -193,6 +198,7 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
             report["retry_after"] = error.retry_after
         click.echo(visible_json(json.dumps({"error": report})), err=True)
     else:
-        where = "" if server.startswith("@") else f" at {server}"
+        is_named = all(address in error.message for address in addresses)
+        where = "" if is_named else f" at {server}"
         warn(with_cause(f"Cannot {what}{where}", error.message))
     return exit_code_of(error)

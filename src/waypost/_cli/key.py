@@ -35,7 +35,17 @@ class _UnknownKey(Rejected):
     code = "unknown_key"
 
 
-@click.group()
+class _KeyGroup(click.Group):
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        # Click suggests by spelling, which leads from "set" to "get".
+        if args[0] in ("set", "write") and not ctx.resilient_parsing:
+            raise click.UsageError(f"No such command {args[0]!r}. Did you mean 'put'?", ctx)
+        return super().resolve_command(ctx, args)
+
+
+@click.group(cls=_KeyGroup)
 def key() -> None:
     """Read, write and watch the keys that programs share.
 

@@ -10,6 +10,7 @@ from waypost._base.os.rng import random
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.calls.call_settings import DEFAULT_POLICY
 from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.routing.queries import matching
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._cli import output
 from waypost._cli.client_commands import client_command
@@ -18,7 +19,7 @@ from waypost._client.balance.pool import ServicePool
 from waypost._client.balance.refusal import why_none
 from waypost._client.registry import core_of
 from waypost.errors import NoInstance, UnknownService
-from waypost.model import AS_OF_KEY, HEALTHS, is_resolvable
+from waypost.model import AS_OF_KEY, HEALTHS, Query, is_resolvable
 
 
 @click.command()
@@ -99,7 +100,7 @@ async def resolve(
         output.print_json(document)
 
     if not records:
-        await _explain_none(registry, name)
+        await _explain_none(registry, name, {**conditions, "meta": dict(meta)})
 
 
 async def _rule_of(registry: waypost.Registry, name: str) -> RoutingRule | None:
@@ -109,7 +110,7 @@ async def _rule_of(registry: waypost.Registry, name: str) -> RoutingRule | None:
     return service.live_view.rule
 
 
-async def _explain_none(registry: waypost.Registry, name: str) -> None:
+async def _explain_none(registry: waypost.Registry, name: str, conditions: dict[str, Any]) -> None:
     """Raise an error that explains why the result is empty."""
     registered = (await registry.resolve(name, health="any")).records
     if not registered:
@@ -118,6 +119,21 @@ async def _explain_none(registry: waypost.Registry, name: str) -> None:
             "provider."
         )
 
-    if any(map(is_resolvable, registered)):
-        raise NoInstance(why_none(name, (), excluded=len(registered)))
-    raise NoInstance(why_none(name, registered))
+    health = conditions.pop("health")
+    matches = matching(registered, Query(**conditions))
+    if not matches or health != "resolvable":
+        given = [f"--{key.removesuffix('s')}" for key, value in conditions.items() if value]
+        options = "--health" if matches else ", ".join(given)
+        raise NoInstance(
+            f"No instance of {name} matches the filters ({len(registered)} registered). "
+            f"Check {options}."
+        )
+
+    usable = sorted({record.instance.version for record in matches if is_resolvable(record)})
+    if usable:
+        raise NoInstance(
+            f"The healthy instances of {name} have versions that get no calls "
+            f"({', '.join(map(repr, usable))}). See 'waypost describe {name}', or list them with "
+            "--health any."
+        )
+    raise NoInstance(why_none(name, matches))

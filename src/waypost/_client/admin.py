@@ -215,4 +215,4 @@ async def _reach(server: str) -> NodeConnection:
             raise
         except Unavailable as error:
             whys[address] = error.message
-    raise unreachable(whys, registry.advice)
+    raise unreachable(whys, registry.origin)

@@ -16,7 +16,7 @@ import asyncio
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
@@ -61,6 +61,11 @@ class ResolveResult(msgspec.Struct, frozen=True, gc=False):
         """The matching instances, without their health."""
         return tuple(record.instance for record in self.records)
 
+    if not TYPE_CHECKING:  # Type checkers would otherwise accept a loop over the result.
+
+        def __iter__(self):
+            raise TypeError("A ResolveResult is not iterable. Use its .instances or .records.")
+
 
 class Lookup:
     """One lookup of a service.
@@ -95,6 +100,8 @@ class Lookup:
         result = await self._find()
         if result.source == "disk":
             self._core.views.context.warn_of_disk_cache(self._full_name(), result.age)
+        elif result.source != "cache":
+            self._core.views.context.note_registry_result(self._full_name())
         return result
 
     async def _find(self) -> ResolveResult:

@@ -63,6 +63,7 @@ from waypost._client.provider.registration import (
 from waypost._client.rollouts import follow
 from waypost._client.settings.arguments import (
     CONSISTENCIES,
+    explains_mtls,
     query_of,
     validate_choice,
     validate_duration_ms,
@@ -136,6 +137,7 @@ class Registry:
 
     # Registering instances
 
+    @explains_mtls
     def register(
         self,
         service: ServiceName,

@@ -8,6 +8,7 @@ from waypost._base.protocol.routing.readiness import REASONS, is_readiness_url
 from waypost._client.lifecycle.settings import given, hook_key
 from waypost._client.provider.check import Check, validate_checks
 from waypost._client.settings.arguments import (
+    refuse_mtls_option,
     validate_choice,
     validate_own_meta,
     validate_tags,
@@ -89,9 +90,9 @@ def conceal_registry(options: ServeOptions) -> None:
         options["registry"] = conceal(options["registry"])
 
 
-def validate_hook_options(options: HookOptions) -> None:
+def validate_hook_options(service: str | None, options: HookOptions) -> None:
     """Raise an error for a wrong option now, because a hook's thread could only log it."""
-    reject_unknown_options(options, HookOptions.__annotations__)
+    reject_unknown_hook_options(service, options)
 
     details: dict[str, Any] = {key: value for key, value in options.items() if value is not None}
     details.pop("registry", None)
@@ -113,12 +114,17 @@ def validate_hook_options(options: HookOptions) -> None:
 def effective_options(name: str, options: HookOptions) -> dict[str, Any]:
     """Validate a hook's options, and add those of ``waypost.instrument`` that it does not set."""
     validate_service(name)
-    validate_hook_options(options)
+    validate_hook_options(name, options)
 
     for service, defaults in automatic.items():
         if hook_key(service) == hook_key(name):
             return defaults | given(options)
     return given(options)
+
+
+def reject_unknown_hook_options(service: str | None, options: HookOptions) -> None:
+    refuse_mtls_option(service, options)
+    reject_unknown_options(options, HookOptions.__annotations__)
 
 
 def reject_unknown_options(options: Iterable[str], known: Collection[str]) -> None:

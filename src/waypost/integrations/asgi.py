@@ -13,7 +13,7 @@ from typing import Any, Unpack, cast
 from waypost._client.lifecycle.hook import hooks_in
 from waypost._client.lifecycle.lifespan import follow_lifespan
 from waypost._client.lifecycle.middleware import AppWrapper, MeasuredAsgi, is_callable_with
-from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
+from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_hook_options
 from waypost.integrations._servers.declared import AppHook, declare
 lazy from waypost.integrations._servers.sanic import add_listeners, methods_for
 
@@ -41,7 +41,7 @@ def registered[App](app: App, name: str, **options: Unpack[HookOptions]) -> App:
         TypeError: ``app`` is not an ASGI application, or an option is unknown.
     """
     conceal_registry(options)
-    reject_unknown_options(options, HookOptions.__annotations__)
+    reject_unknown_hook_options(name, options)
     if not is_callable_with(app, "scope", "receive", "send"):
         raise TypeError(
             f"{app!r} is not an ASGI application. Pass the application itself instead of its "

@@ -12,7 +12,7 @@ from typing import Any, Unpack, cast
 
 from waypost._client.lifecycle.hook import hooks_in
 from waypost._client.lifecycle.middleware import MeasuredWsgi, is_callable_with
-from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_options
+from waypost.integrations._options import HookOptions, conceal_registry, reject_unknown_hook_options
 from waypost.integrations._servers.declared import AppHook, declare
 
 __all__ = ["HookOptions", "registered"]
@@ -42,7 +42,7 @@ def registered[App](app: App, name: str, **options: Unpack[HookOptions]) -> App:
         TypeError: ``app`` is not a WSGI application, or an option is unknown.
     """
     conceal_registry(options)
-    reject_unknown_options(options, HookOptions.__annotations__)
+    reject_unknown_hook_options(name, options)
     if inspect.iscoroutinefunction(app) or inspect.iscoroutinefunction(type(app).__call__):
         raise TypeError(f"{app!r} is not a WSGI application. Use waypost.asgi.registered.")
     if not is_callable_with(app, "environ", "start_response"):

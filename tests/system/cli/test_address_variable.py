@@ -27,8 +27,6 @@ MISTAKES = [
     ("{unknown}", "token"),
     ("@orders.token", "token"),
     ("{other_registry}", "fingerprint"),
-    (f"{TOKEN}@{{closed}}", "refused"),
-    ("{closed}", "refused"),
 ]
 COMMANDS = ["list services", "resolve orders", "status", "whoami", "allow web", "ps", "doctor"]
 
@@ -79,6 +77,16 @@ def test_error_names_the_variable_and_the_fix(
         assert TOKEN not in message
 
 
+@pytest.mark.parametrize("command", ["resolve orders", "allow web"])
+def test_stopped_registry_is_named_once_and_the_variable_is_not_blamed(
+    command: str, parts: dict[str, str], cli: Cli
+) -> None:
+    error = cli.run(*command.split(), server=f"{TOKEN}@{parts['closed']}").err
+
+    assert error.count(parts["closed"]) == 1
+    assert error.endswith("is running there. The address comes from $WAYPOST.\n")
+
+
 def test_malformed_static_list_names_the_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WAYPOST", "static:orders=nowhere")
 
@@ -98,4 +106,4 @@ def test_host_may_have_the_name_of_an_unrelated_file(
 def test_ready_names_the_variable_while_it_waits(parts: dict[str, str], cli: Cli) -> None:
     result = cli.run("ready", "orders", "--version=1", "--timeout=1s", server=parts["closed"])
 
-    assert "unset WAYPOST" in result.out.splitlines()[0]
+    assert "$WAYPOST" in result.out.splitlines()[0]

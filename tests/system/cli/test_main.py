@@ -128,7 +128,7 @@ def test_unreachable_registry_error_has_address_and_remedy(cli: Cli) -> None:
     result = cli.run("list", "services", server="127.0.0.1:1")
 
     assert result.code == 3
-    assert result.err.startswith("waypost: Cannot list the services at 127.0.0.1:1. ")
+    assert result.err.startswith("waypost: Cannot list the services. Could not connect ")
     assert "waypost serve" in result.err
 
 

@@ -102,7 +102,17 @@ def test_no_matching_instance_exits_with_2(
     result = cli.run("resolve", "zoned", "--health", "critical", server=server)
 
     assert result.code == 2
-    assert "matches the filters (" in result.err
+    assert "matches the filters (1 registered). Check --health." in result.err
+
+
+def test_only_a_given_filter_that_excludes_all_is_blamed(
+    cli: Cli, server: str, registry: BlockingRegistry
+) -> None:
+    register(registry, "mixed", "m1", zone="a")
+    register(registry, "mixed", "m2", zone="b", health="critical")
+
+    assert "Check --zone." in cli.run("resolve", "mixed", "--zone=c", server=server).err
+    assert "is healthy (1 critical)" in cli.run("resolve", "mixed", "--zone=b", server=server).err
 
 
 def test_health_option_lists_critical_instances(

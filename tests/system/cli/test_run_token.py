@@ -132,3 +132,13 @@ def test_own_file_is_found_from_another_directory(staging: Staging) -> None:
     result = staging.cli.spawn(*command, server="@staging.token", cwd=staging.directory)
 
     assert result.out.strip() == staging.token("staging")
+
+
+@pytest.mark.outside_gate("The refusal is logged only after the timeout of 10 s.")
+def test_refused_program_is_not_called_deregistered(staging: Staging) -> None:
+    port = str(free_port())
+    server = [sys.executable, "-m", "http.server", "--bind", "127.0.0.1", port]
+    arguments = "run", "prod/orders", "--port", port, "--", *server
+    with staging.cli.start(*arguments, server=staging.token("staging")) as command:
+        command.expect(lambda: "could not be registered" in command.err, "the refusal is logged")
+        assert "Deregistered" not in command.stop().err

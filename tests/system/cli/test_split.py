@@ -102,4 +102,4 @@ def test_history_shows_splits_between_instance_changes(
 def test_error_names_the_action(cli: Cli, arguments: str, action: str) -> None:
     failed = cli.run("split", *arguments.split(), server="127.0.0.1:1")
 
-    assert f"Cannot {action} at 127.0.0.1:1" in failed.err
+    assert f"Cannot {action}. Could not connect to the registry at 127.0.0.1:1" in failed.err

@@ -1,6 +1,7 @@
 """Run docs/registry.md and the first example of the README, as a new user does."""
 
 import contextlib
+import json
 import os
 import re
 import signal
@@ -12,6 +13,7 @@ import pytest
 from tests.support.namespaces import private_loopback
 from tests.support.paths import ROOT
 from tests.support.processes import Process
+from waypost.model import MTLS_KEY
 
 PAGE = (ROOT / "docs/registry.md").read_text()
 
@@ -60,8 +62,9 @@ def test_recommended_way_works_on_a_secured_registry(tmp_path: Path) -> None:
 
     output = run_in_shell(commands, tmp_path)
 
-    assert output.count("tea") == 2, output
-    assert set(re.findall(r"\b800[12]\b", (tmp_path / "instances").read_text())) == {"8002"}
+    assert output.count("tea") == 3, output
+    (instance,) = json.loads((tmp_path / "instances").read_text())["instances"]
+    assert MTLS_KEY in instance["meta"]
     assert "Unauthenticated" in (tmp_path / "without-token").read_text()
 
 

@@ -121,7 +121,9 @@ def test_static_instances_need_no_registry() -> None:
         assert registry.register("c", port=1).state == "pending"
         with pytest.raises(waypost.Unavailable, match="Add NAME=HOST:PORT"):
             registry.service("c").pick()
-    with pytest.raises(waypost.Invalid, match="'a=h' does not have the form NAME=HOST:PORT"):
+    with pytest.raises(
+        waypost.Invalid, match="Entry 1 of the static list does not have the form NAME=HOST:PORT"
+    ):
         waypost.connect("static:a=h")
 
 

@@ -84,8 +84,9 @@ class LocalChecks:
 
         has_changed = result.status != self._statuses.get(check.id, "passing")
         # A probe can still be in flight when the program gets its stop signal.
-        if has_changed and result.status != "passing" and not self._is_stopping():
-            warn(f"The check {check.id!r} is {result.status}. {result.output[:500]}")
+        if has_changed and not self._is_stopping():
+            details = "" if result.status == "passing" else f" {result.output[:500]}"
+            warn(f"The check {check.id!r} is {result.status}.{details}")
         self._statuses[check.id] = result.status
 
         if result.status == "critical" and not result.is_answered:

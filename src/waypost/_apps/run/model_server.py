@@ -143,6 +143,9 @@ class ModelServer:
         count = open_requests(response.text) if response.is_success else None
         if count is not None:
             self._last_count = count
+            if self._problem:
+                self._problem = ""
+                warn(f"The load can be read from {url} now.")
         elif status == 503 or not is_starting:
             self._warn_once(_response_problem(url, status, is_starting))
         return _Reading(count, status)

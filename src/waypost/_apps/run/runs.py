@@ -288,7 +288,7 @@ class Recorder:
                 run = replace(run, service=self._run.service)
                 await _write(writes, self._with_due_time(run), _END_MAX_S)
         except TimeoutError:
-            return Unavailable("The registry did not respond in time.")
+            return Unavailable(channel.timeout_message("The registry did not respond in time."))
         except WaypostError as error:
             return error
         return None

@@ -11,6 +11,14 @@ _IPV6: Final = re.compile(r"[0-9A-Fa-f:.]{2,45}(%[A-Za-z0-9._-]{1,32})?")
 _PORT: Final = re.compile(r"[0-9]{1,5}")
 
 
+class MalformedAddress(ValueError):
+    """The message quotes the invalid part. ``unquoted`` is for a text that may hold a secret."""
+
+    def __init__(self, part: str, role: str, problem: str) -> None:
+        super().__init__(f"{part!r} {problem}")
+        self.unquoted = f"{role} {problem}"
+
+
 def url_host(host: str) -> str:
     """Return the host as it is written in a URL, with brackets around an IPv6 address."""
     return f"[{host}]" if ":" in host else host
@@ -33,13 +41,13 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
     brackets, as in Dubbo URLs. The text after its last colon is then the port only if
     ``default_port`` is None.
 
-    Raise ``ValueError``, which names the invalid part, if the address is malformed.
+    Raise ``MalformedAddress`` if the text is no such address.
     """
     if text.startswith("["):
         host, closed, rest = text[1:].partition("]")
         before_colon, colon, port = rest.partition(":")
         if not closed or before_colon:
-            raise ValueError(f"{text!r} must be '[host]' or '[host]:port'")
+            raise MalformedAddress(text, "it", "must be '[host]' or '[host]:port'")
         is_valid = _IPV6.fullmatch(host) is not None
     else:
         host, colon, port = text.rpartition(":")
@@ -55,13 +63,13 @@ def parse_host_port(text: str, default_port: int | None = None) -> tuple[str, in
         is_valid = not is_cut and pattern.fullmatch(host) is not None
 
     if not is_valid:
-        raise ValueError(f"{host!r} is neither a host name nor an IP address")
+        raise MalformedAddress(host, "its host", "is neither a host name nor an IP address")
 
     if not colon:
         if default_port is None:
-            raise ValueError(f"{text!r} has no port")
+            raise MalformedAddress(text, "it", "has no port")
         return host, default_port
 
     if not (_PORT.fullmatch(port) and 1 <= int(port) <= 65_535):
-        raise ValueError(f"{port!r} is not a port from 1 to 65535")
+        raise MalformedAddress(port, "the text after ':'", "is not a port from 1 to 65535")
     return host, int(port)

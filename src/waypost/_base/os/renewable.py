@@ -38,6 +38,10 @@ class Renewable[T]:
                     names = ", ".join(map(str, self._files))
                     log.warning("Keeping the previous contents of %s. %s", names, error)
                 self._reported = versions
+            else:
+                if self._reported is not None:
+                    log.warning("Loaded the new contents of %s.", ", ".join(map(str, self._files)))
+                self._reported = None
         return self._loaded[1]
 
 

@@ -200,6 +200,28 @@ class SafeLogger(logging.LoggerAdapter[logging.Logger]):
             _deliver_or_queue(_Line(text, emit))
 
 
+class LastingWarning:
+    """A warning about a state, which gets a second line when that state ends.
+
+    Both lines have the same logger and level, so whoever sees one also sees the other.
+    """
+
+    def __init__(self, logger: SafeLogger, level: int = logging.WARNING) -> None:
+        self._logger = logger
+        self._level = level
+        self.is_active = False
+
+    def warn(self, text: str, *args: object) -> None:
+        self.is_active = True
+        self._logger.log(self._level, text, *args)
+
+    def end(self, text: str, *args: object) -> None:
+        """Log that the state has ended, unless there was no warning."""
+        if self.is_active:
+            self.is_active = False
+            self._logger.log(self._level, text, *args)
+
+
 def report_fault(place: str) -> None:
     """Log the exception that is being handled, which must not reach the application."""
     now_s = monotonic()

@@ -36,7 +36,7 @@ from waypost._client.consumer.spares import Spares
 from waypost._client.link.channel import Channel
 from waypost._client.settings.namespace import DefaultNamespace
 from waypost._client.settings.options import ConnectOptions
-from waypost.errors import Unavailable, WaypostError
+from waypost.errors import TimedOut, Unavailable, WaypostError
 from waypost.model import ServiceName
 
 log = SafeLogger("waypost.client")
@@ -180,9 +180,11 @@ class CertificateKeeper:
                     async with asyncio.timeout(self._timeout_s):
                         await self._renew()
                     self.error = None
-                    self._warning = ""
+                    if self._warning:
+                        self._warning = ""
+                        log.warning("The client has a current certificate for mutual TLS now.")
                 except TimeoutError:
-                    self._note_failure(self._channel.unavailable())
+                    self._note_failure(self._timeout_error())
                 except WaypostError as error:
                     self._note_failure(error)
 
@@ -191,6 +193,14 @@ class CertificateKeeper:
                 for callback in list(self.on_change):
                     callback()
             await wait_for_event(self._wake, _LOOK_S)
+
+    def _timeout_error(self) -> WaypostError:
+        if self._channel.connection is None:
+            return self._channel.unavailable()
+        return TimedOut(
+            f"The registry did not sign a certificate within {self._timeout_s:g} s. Check "
+            "'waypost status'."
+        )
 
     async def _renew(self) -> None:
         connection = await self._channel.connected(give_up="always")

@@ -114,6 +114,7 @@ class LiveView:
 
         # The registry's rejection of the watch, until a retry succeeds.
         self.error: WaypostError | None = None
+        self.retried_error: WaypostError | None = None  # The cause of the watch's latest retry.
         # The node's rejection of the watch because it lacks a remote site.
         self.missing_sites: MissingSites | None = None
 
@@ -247,10 +248,8 @@ class LiveView:
     def _timeout_error(self, timeout_s: float) -> Unavailable:
         if self._context.channel.is_turned_away:
             return self._context.channel.unavailable()
-        return Unavailable(
-            f"The registry did not respond to the watch on {self.service or 'all services'} "
-            f"within {timeout_s:g} s."
-        )
+        problem = f"Could not watch {self.service or 'all services'} within {timeout_s:g} s."
+        return Unavailable(self._context.channel.timeout_message(problem, self.retried_error))
 
     async def _wait_for_response(self) -> None:
         """Wait for the watch's next event, or load the cache if the registry is unreachable.
@@ -383,8 +382,9 @@ class LiveView:
             self._has_unsaved_changes = True
 
         # The event shows that the watch works.
-        self.error = None
+        self.error = self.retried_error = None
         self.missing_sites = None
+        self._context.note_registry_result(self.service)
         self.note_whether_current()
         if self.view.held and self._hold_timer is None:
             self._extend_hold(held_s=0.0)

@@ -31,7 +31,7 @@ import msgspec
 
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.os.cache_files import open_cache_file, replace_cache_file, temporary_directory
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import LastingWarning, SafeLogger
 from waypost._base.os.threads import run_in_thread
 from waypost._base.protocol.calls.call_settings import CallSettings
 from waypost._base.protocol.routing.rules import RoutingRule
@@ -145,6 +145,7 @@ class ServiceCache:
         self._flushed: set[ServiceName] = set()
 
         self._has_warned = False
+        self._unwritable = LastingWarning(log)
 
     def new_entry(
         self,
@@ -338,7 +339,7 @@ class ServiceCache:
         if self._directory is None or not entries:
             return
         if not self._prepare(self._directory):
-            self._warn_once(
+            self._warn_unwritable(
                 f"Cannot write the service cache, because {self._directory} {self._why_unusable}. "
                 "Set $XDG_CACHE_HOME to a writable directory."
             )
@@ -348,12 +349,15 @@ class ServiceCache:
             self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             with _locked(self._directory):
                 self.names.write()
-                for entry in entries:
-                    self._write_one(entry)
+                outcomes = [self._write_one(entry) for entry in entries]
             for suffix in _SUFFIX, ".names":
                 self.prune(suffix)
         except OSError as error:
-            self._warn_once(f"Cannot write the service cache to {self._directory}: {error}")
+            self._warn_unwritable(f"Cannot write the service cache to {self._directory}: {error}")
+            return
+
+        if all(outcomes):
+            self._unwritable.end("The service cache in %s is written again.", self._directory)
 
     def _successor_of_file(self, path: Path, new: CachedService) -> CachedService | None:
         """Return the entry with which ``new`` replaces a file, or None if the file must stay."""
@@ -366,11 +370,12 @@ class ServiceCache:
             return with_routing_of(old, new)
         return successor(old, new)
 
-    def _write_one(self, new: CachedService) -> None:
+    def _write_one(self, new: CachedService) -> bool:
+        """Return False if the disk has refused the write."""
         path = self._path(new.service)
         entry = self._successor_of_file(path, new)
         if entry is None:
-            return
+            return True
 
         # The checksum is the last field, so it can replace a placeholder at the end of the file.
         content = _encode(msgspec.structs.replace(entry, checksum=bytes(_CHECKSUM_BYTES)))
@@ -382,14 +387,16 @@ class ServiceCache:
                 "unreachable."
             )
             path.unlink(missing_ok=True)
-            return
+            return True
 
         try:
             if path.is_dir():
                 path.rmdir()
             replace_cache_file(path, content)
         except OSError as error:
-            self._warn_once(f"Cannot write the cache file {path}: {error}")
+            self._warn_unwritable(f"Cannot write the cache file {path}: {error}")
+            return False
+        return True
 
     def prune(self, suffix: str) -> None:
         """Delete the oldest files with this suffix, so that at most ``FILES_MAX`` remain."""
@@ -401,6 +408,10 @@ class ServiceCache:
         by_age = sorted(files, key=_modified_at)
         for path in by_age[: len(files) - FILES_MAX]:
             path.unlink(missing_ok=True)
+
+    def _warn_unwritable(self, what: str) -> None:
+        if not self._unwritable.is_active:
+            self._unwritable.warn(what)
 
     def _warn_once(self, what: str) -> None:
         if not self._has_warned:

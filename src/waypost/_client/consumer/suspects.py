@@ -323,8 +323,12 @@ class Suspects:
     def _readmit_heard(self, records: dict[Target, Record]) -> None:
         """Forget the dropped instances that were removed, or whose provider was heard again."""
         for target, dropped_ms in list(self.dropped.items()):
-            if target not in records or was_heard_after(records[target], dropped_ms):
+            if target not in records:
                 del self.dropped[target]
+            elif was_heard_after(records[target], dropped_ms):
+                del self.dropped[target]
+                instance = records[target].instance
+                log.warning("Instance %s/%s is no longer dropped.", instance.service, instance.id)
 
     def _drop(self, target: Target, record: Record, failed_ms: int) -> None:
         # Only a new contact with the provider readmits the instance. The last known contact must

@@ -103,7 +103,7 @@ class ViewContext:
         # Whether traffic reports reach a node that has a quorum, and so can end a rollout.
         self.can_report = False
 
-        self._has_warned_of_disk = False
+        self._warned_of_disk: str | None = None  # What the warning about the disk cache has named.
         self._loop = asyncio.get_running_loop()
 
     def recall(self, service: ServiceName) -> Recalled | None:
@@ -118,12 +118,20 @@ class ViewContext:
         return recalled
 
     def warn_of_disk_cache(self, service: ServiceName, age_s: float) -> None:
-        """Warn that a result comes from the disk cache, unless the client has done so before."""
-        if not self._has_warned_of_disk:
-            self._has_warned_of_disk = True
+        """Warn that a result comes from the disk cache, unless such a warning still applies."""
+        if self._warned_of_disk is None:
+            self._warned_of_disk = service
             why = "has no confirmed result" if self.connection else "is unreachable or too slow"
             text = "The registry %s. Using a cached result for %s from %.0f s ago."
             log.warning(text, why, service, age_s)
+
+    def note_registry_result(self, service: ServiceName) -> None:
+        """End the warning about the disk cache, if it has named this service."""
+        if service == self._warned_of_disk:
+            self._warned_of_disk = None
+            log.warning(
+                "The registry has responded. The cached result for %s is replaced.", service
+            )
 
     @property
     def has_quorum(self) -> bool:

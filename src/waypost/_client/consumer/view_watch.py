@@ -285,6 +285,7 @@ class ViewWatch:
             live_view.apply_missing_sites(error)
 
         if error.retryable:
+            live_view.retried_error = error
             log.info("watching %r: %s", live_view.service, error)
             asyncio.get_running_loop().call_later(REWATCH_S, self.begin)
             return

@@ -187,11 +187,8 @@ class PrefixWatch(ABC):
         except TimeoutError:
             if channel.connection is None:
                 raise channel.unavailable() from None
-            why = self.error or "Check 'waypost status'."
-            raise Unavailable(
-                f"The registry did not send the keys under {self.prefix!r} within {timeout_s:g} s. "
-                f"{why}"
-            ) from None
+            problem = f"Could not watch the keys under {self.prefix!r} within {timeout_s:g} s."
+            raise Unavailable(channel.timeout_message(problem, self.error)) from None
 
     def _wake(self) -> None:
         self._changed.set()

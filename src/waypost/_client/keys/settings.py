@@ -10,7 +10,7 @@ from weakref import WeakSet
 
 from waypost._base.os.client_thread import INHERITED, on_client_loop
 from waypost._base.os.forks import after_fork
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import LastingWarning, SafeLogger
 from waypost._base.protocol.native.keys import KeyChanges
 from waypost._client.consumer.view import FROM_WATCH
 from waypost._client.keys.prefix_watch import PrefixWatch, PrefixWatches
@@ -118,6 +118,8 @@ class LiveSettings(PrefixWatch):
         self.is_ready = False  # Whether the values are loaded, and are also in the disk cache.
 
         self._is_inherited = False
+        self._subject = f"the settings {prefix!r}"
+        self._refusal_warning = LastingWarning(log)
         _instances.add(self)
 
         self._cache = SettingsCache(self._core, prefix, self._entry)
@@ -213,7 +215,7 @@ class LiveSettings(PrefixWatch):
         if self.values is None and (cached := self._recall()) is not None:
             self._use(cached)
             age_s = max(0.0, time.time() - cached.as_of_ms / 1000)
-            self._core.views.context.warn_of_disk_cache(f"the settings {self.prefix!r}", age_s)
+            self._core.views.context.warn_of_disk_cache(self._subject, age_s)
         return self.values is not None
 
     def _use(self, cached: CachedSettings) -> None:
@@ -249,6 +251,8 @@ class LiveSettings(PrefixWatch):
         self.source = FROM_WATCH
         self.values = values
         self._cache.write_soon()
+        self._core.views.context.note_registry_result(self._subject)
+        self._refusal_warning.end("The settings under %r follow the registry again.", self.prefix)
 
     def end(self) -> None:
         if self.source == FROM_WATCH:
@@ -262,7 +266,7 @@ class LiveSettings(PrefixWatch):
         is_new = self.refusal is None and not error.retryable
         super().failed(error)
         if is_new and self.values is not None:
-            log.warning(
+            self._refusal_warning.warn(
                 "The settings under %r no longer follow the registry. %s", self.prefix, error
             )
         if error.retryable:

@@ -15,7 +15,7 @@ import msgspec
 
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.os.cache_files import open_cache_file, replace_cache_file
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import LastingWarning, SafeLogger
 from waypost._base.os.threads import run_in_thread
 from waypost._base.protocol.access.connection_string import ConnectionString
 from waypost._client.consumer.consumer_core import ConsumerCore
@@ -50,7 +50,7 @@ class SettingsCache:
         self._registry: ConnectionString | None = None  # The one that the values belong to.
         self._timer: asyncio.TimerHandle | None = None  # Set while a write is due.
         self._writing: asyncio.Future[None] | None = None
-        self._has_warned = False
+        self._failure = LastingWarning(log)
 
     def read(self) -> CachedSettings | None:
         if self._timer is not None or self._is_writing:
@@ -123,10 +123,10 @@ class SettingsCache:
                 path.parent.mkdir(0o700, parents=True, exist_ok=True)
                 replace_cache_file(path, msgspec.msgpack.encode(settings))
                 self._core.cache.prune(_SUFFIX)
+                self._failure.end("The settings are cached in %s again.", path.parent)
         except OSError as error:
-            if not self._has_warned:
-                self._has_warned = True
-                log.warning("%s", with_cause(f"Cannot cache the settings in {path.parent}", error))
+            if not self._failure.is_active:
+                self._failure.warn(with_cause(f"Cannot cache the settings in {path.parent}", error))
 
 
 def _read(path: Path) -> CachedSettings | None:

@@ -458,6 +458,8 @@ class ObservedServer(Server):
             why = min(reasons, default="")  # A worker that can serve has "", which sorts first.
         if why and why != self.why_unable:
             log.error("Marking %s as critical, because %s.", self.settings.name, why)
+        elif self.why_unable and not why and responding:
+            log.error("Restoring the health of %s, which can serve again.", self.settings.name)
         self.why_unable = why
 
     # Reports

@@ -229,7 +229,9 @@ class Observer:
         if not self._started.wait(WARN_S):
             why = STARTING.format(self._state.library)
             log.warning("%s is not registered yet, because %s", self.hook.name, why)
-        self._started.wait()
+            self._started.wait()
+            if not self._is_leaving:
+                log.warning("The server of %s has finished starting.", self.hook.name)
 
     def _respond_to_elected_workers(self) -> None:
         """Join the server's workers, and respond to each one that becomes the registrar."""

@@ -4,6 +4,7 @@ It also logs when the instance's checks fail and recover, which only the registr
 """
 
 import asyncio
+import logging
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -127,7 +128,13 @@ class Registrar:
     def _on_registered(self, core: ClientCore, registration: Registration) -> None:
         """Announce the instance and start the tasks that follow it, unless that has happened."""
         server = self._server
+        # The announcement below has the level INFO, which a log that shows warnings may hide.
+        if self.is_refused or self._why_waiting:
+            level = logging.ERROR if self.is_refused else logging.WARNING
+            log.log(level, "%s is registered now.", server.settings.name)
         self.is_refused = False
+        self._why_waiting = ""
+
         if not self._is_announced:
             self._is_announced = True
             # ``_register`` has made this call too, but possibly before the registry responded and
@@ -152,6 +159,7 @@ class Registrar:
         balancer. That includes a refused token, because a login can expire during an outage, and a
         registry that has lost its data refuses every token.
         """
+        has_logged = False
         while self.readiness != "ready":
             instance = registration.instance
             request = ReadyRequest(verbatim(instance.service), instance.version, instance.id)
@@ -165,6 +173,9 @@ class Registrar:
                 is_new_reason = state not in (self.readiness, "ready", "unhealthy")
                 if is_new_reason and self.ending is None:
                     log.announce(f"{instance.service} is not ready. {error or status.why}")
+                    has_logged = True
+                elif state == "ready" and has_logged:
+                    log.announce(f"{instance.service} is ready now.")
                 self.readiness = state
                 self._events.updated()
 
@@ -275,7 +286,6 @@ class Registrar:
         own_address = arguments.get("host") or local_host, arguments["port"]
         lease_s = arguments.get("ttl", TTL_DEFAULT_S)
         if claim.may_register(record, loop.time(), lease_s, own_address):
-            self._why_waiting = ""
             return True
 
         if record is not None:
@@ -349,7 +359,8 @@ class Registrar:
 
         # If the registry has not responded, the state stays "leaving", and a warning was logged.
         is_confirmed = registration.state != "leaving"
-        if is_confirmed:
+        was_registered = registration.instance.incarnation != 0
+        if is_confirmed and was_registered:
             self._events.deregistered(registration.instance, crash)
 
 
@@ -376,7 +387,7 @@ async def _log_checks(core: ClientCore, registration: Registration, interval_s: 
             state = readiness.state
             if is_failing and state in ("ready", "canary"):
                 is_failing = False
-                log.announce(f"The health checks of {name} pass again.")
+                log.warning("The health checks of %s pass again.", name)
             elif state == "unhealthy" and not is_failing:
                 results = (await Registry(core).checks(service)).checks
                 is_failing = _log_failures(results, instance.id, name)

@@ -16,7 +16,7 @@ from typing import Any, Final, Literal, Protocol
 from waypost._base.net.host_names import server_names
 from waypost._base.os.client_thread import CLOSED
 from waypost._base.os.rng import random
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import LastingWarning, SafeLogger
 from waypost._base.os.tasks import start_task
 from waypost._base.protocol.access.addresses import Address
 from waypost._base.protocol.access.credentials import WARN_OF_END_MS
@@ -104,6 +104,8 @@ class Channel:
         self._connect_timeout_s = options.connect_timeout_s
         self.identity = ClientOrigin(options.registry)
         self._token_warning: asyncio.TimerHandle | None = None
+        self._expiry = LastingWarning(log)
+        self._outage = LastingWarning(log)
         self._listener: ChannelListener
         self._task: asyncio.Task[None]
 
@@ -231,7 +233,12 @@ class Channel:
         if isinstance(self.refusal, Unauthenticated):
             return type(self.refusal)(self.refusal.message)
         registry = self.identity.registry
-        return unreachable(self._failover.whys, registry.advice if registry else "")
+        return unreachable(self._failover.whys, registry.origin if registry else "")
+
+    def timeout_message(self, problem: str, last_error: WaypostError | None = None) -> str:
+        """Follow a sentence about a timeout with its cause, as far as the client knows one."""
+        cause = self.unavailable() if self.connection is None else last_error
+        return f"{problem} {cause or "Check 'waypost status'."}"
 
     def saw(self, revision: Revision) -> None:
         self.seen = max(self.seen, revision)
@@ -376,7 +383,7 @@ class Channel:
 
         has_warned = isinstance(self.refusal, TokenExpired)
         if isinstance(error, TokenExpired) and not has_warned:
-            log.warning(with_cause("Cannot connect to the registry", error))
+            self._outage.warn(with_cause("Cannot connect to the registry", error))
         # Another registry at one address must not hide the refusal of this one.
         would_hide_refusal = isinstance(error, WrongRegistry) and self.is_turned_away
         if isinstance(error, Unauthenticated | WrongRegistry) and not would_hide_refusal:
@@ -437,7 +444,8 @@ class Channel:
 
         lived_ms = int((self._loop.time() - connection.opened_at) * 1000)
         self._failover.lost(connection.address, why, lived_ms)
-        log.warning(with_cause(f"Lost the connection to the registry at {connection.address}", why))
+        problem = f"Lost the connection to the registry at {connection.address}"
+        self._outage.warn(with_cause(problem, why))
         self._listener.disconnected()
         self._notify_waiters()
 
@@ -474,7 +482,8 @@ class Channel:
 
         self.has_connected = True
         self.refusal = None
-        log.info("Connected to the registry at %s.", connection.address)
+        report = self._outage.end if self._outage.is_active else log.info
+        report("Connected to the registry at %s.", connection.address)
 
         # Wake the waiters first, so that their requests are sent together with the listener's.
         self._notify_waiters()
@@ -506,12 +515,16 @@ class Channel:
             self._token_warning.cancel()
 
         # A client that has logged in with a JWT renews its token by itself, and needs no warning.
-        if token_left_ms and not self.identity.login.token:
+        expires = bool(token_left_ms) and not self.identity.login.token
+        if not expires or token_left_ms > WARN_OF_END_MS:
+            self._expiry.end("The client now uses a token that does not expire soon.")
+
+        if expires:
             notice_ms = min(token_left_ms, WARN_OF_END_MS)
             delay_s = (token_left_ms - notice_ms) / 1000
             text = "The token in $WAYPOST expires in %s. Ask an admin for a new one."
             self._token_warning = self._loop.call_later(
-                delay_s, log.warning, text, format_time_left(notice_ms)
+                delay_s, self._expiry.warn, text, format_time_left(notice_ms)
             )
 
     # Moving to another node

@@ -27,6 +27,7 @@ import msgspec
 from waypost._base.net.backoff import Backoff
 from waypost._base.protocol.access.addresses import ADDRESSES_MAX, Address
 from waypost._base.protocol.access.connection_string import add_advice
+from waypost._base.protocol.access.credentials import quotable
 from waypost.errors import Unavailable, with_cause
 
 # The backoff between reconnection attempts. The delay is capped so that clients reconnect within
@@ -210,27 +211,29 @@ def describe_failures(problem: str, whys: Mapping[Address, str]) -> str:
     """Build an error message that groups the failed addresses by failure reason."""
     addresses: dict[str, list[str]] = {}
     for address, why in whys.items():
-        addresses.setdefault(why, []).append(str(address))
+        reason = why.replace(address.host, quotable(address.host))
+        addresses.setdefault(reason, []).append(quotable(str(address)))
     return " ".join(
         with_cause(f"{problem} at {', '.join(group)}", why) for why, group in addresses.items()
     )
 
 
-def unreachable(whys: Mapping[Address, str], advice: str = "") -> Unavailable:
-    """Build the error for a registry that did not accept a connection at any address."""
+def unreachable(whys: Mapping[Address, str], origin: str = "") -> Unavailable:
+    """Build the error for a registry that did not accept a connection at any address.
+
+    ``origin`` is that of the connection string. The string may be right, and the registry down.
+    """
     message = describe_failures("Could not connect to the registry", whys)
 
     # A failure reason that ends with a period was sent by a running server and already suggests a
     # fix. Add the general advice only if there is no such reason.
     if not any(why.endswith(".") for why in whys.values()):
-        message = (
-            f"{message or 'The registry has not responded yet.'} Check that 'waypost serve' "
-            "is running, and that the address is correct."
-        )
-        advice = advice or "You can set it in $WAYPOST."
+        message = message or "The registry has not responded yet."
+        message += " Check that 'waypost serve' is running there."
+        origin = origin or "To use another address, set $WAYPOST."
 
     error = Unavailable(message)
-    add_advice(error, advice)
+    add_advice(error, origin)
     return error
 
 

@@ -8,13 +8,10 @@ from typing import Final, Protocol
 from waypost._base.decoding import UNDECODABLE
 from waypost._base.os.concealed import clearing_locals
 from waypost._base.os.rng import random
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import LastingWarning, SafeLogger
 from waypost._base.os.tasks import start_task
-from waypost._base.protocol.access.credentials import (
-    RENEWAL_GRACE_MS,
-    validate_jwt_size,
-    without_misplaced_secret,
-)
+from waypost._base.protocol.access.connection_string import quotable_path
+from waypost._base.protocol.access.credentials import RENEWAL_GRACE_MS, validate_jwt_size
 from waypost._base.protocol.native import wire
 from waypost._base.user_files import read_user_file
 from waypost.errors import TokenExpired, Unauthenticated, WaypostError
@@ -48,6 +45,7 @@ class Login:
         self.token = ""
         self._ends_at = 0.0
         self._renewals: set[asyncio.Task[None]] = set()
+        self._failure = LastingWarning(log)
 
     async def log_in(self, connection: LoginConnection, file: Path) -> None:
         """Exchange the file's current JWT for a token. The node must already be verified."""
@@ -56,6 +54,7 @@ class Login:
         issued = wire.decode_login_token(await response)
         self.token = issued.token
         self._ends_at = asyncio.get_running_loop().time() + issued.left_ms / 1000
+        self._failure.end("Renewed the login with %s.", file)
 
     def renew_on(self, connection: LoginConnection, file: Path) -> None:
         """Renew the connection's token until the connection closes."""
@@ -76,7 +75,8 @@ class Login:
                     await self.log_in(connection, file)
                 ends_at = self._ends_at
             except (WaypostError, TimeoutError, *UNDECODABLE) as error:
-                log.warning("Cannot renew the login with %s. %s", file, error)
+                why = str(error) or "The registry did not respond in time."
+                self._failure.warn("Cannot renew the login with %s. %s", file, why)
 
 
 def _renewal_delay_s(left_s: float) -> float:
@@ -104,5 +104,5 @@ def _read_jwt(file: Path) -> str:
             validate_jwt_size(text)  # The node would refuse the frame without naming the JWT.
             return text
         why = "not a JWT"
-    path = without_misplaced_secret(str(file))
+    path = quotable_path(file)
     raise UnreadableJwt(f"The JWT in {path} cannot be read ({why}). Check the path after 'jwt:'.")

@@ -142,10 +142,8 @@ class RequestSender:
         except TimeoutError:
             if last_error is not None:
                 raise _with_attempts(failures, last_error) from None
-            raise TimedOut(
-                f"The registry did not respond within {timeout_s:g} s. Try again, or increase the "
-                "timeout."
-            ) from None
+            problem = f"The registry did not respond within {timeout_s:g} s."
+            raise TimedOut(self._channel.timeout_message(problem)) from None
 
     def _retry_delay_s(
         self, connection: NodeConnection, error: Unavailable, failure_count: int, deadline: float

@@ -392,6 +392,8 @@ class WriteSender:
         error = self.retry.error
         if error is None:
             message = f"The registry did not respond within {timeout_s:g} s."
+            if self._channel.connection is None:
+                message += f" {self._channel.unavailable()}"
         else:
             message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
 

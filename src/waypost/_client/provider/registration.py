@@ -254,6 +254,7 @@ class Registration:
             await self._session.settle(self._desired)
         except Unavailable as error:
             log.warning("The update of %s will be sent later. %s", self._desired.instance.id, error)
+            self._session.log_acknowledgment(self._desired, "The update of %s is stored now.")
 
 
 def refusal_of(registration: Registration) -> WaypostError | None:
@@ -432,6 +433,7 @@ class RegistrationRequest:
         desired.is_denial_final = not self._allows_background
         desired.is_namespace_assumed = not session.namespace.is_certain(self._name)
 
+        has_warned = session.registers and not is_reached
         try:
             if is_reached:
                 await session.settle(desired)
@@ -443,6 +445,10 @@ class RegistrationRequest:
                 desired.instance.id,
                 error,
             )
+            has_warned = True
+
+        if has_warned:
+            session.log_acknowledgment(desired, "%s is registered now.")
 
         # From now on, nobody could receive a denial as an error, so the client retries instead.
         desired.is_denial_final = False

@@ -5,6 +5,8 @@ requested.
 """
 
 import asyncio
+import logging
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -16,7 +18,7 @@ from waypost._base.net.ip import is_loopback
 from waypost._base.net.silence import silence_timeout
 from waypost._base.os.client_thread import ClientLoop
 from waypost._base.os.crashes import crash_at_exit
-from waypost._base.os.safe_logging import SafeLogger
+from waypost._base.os.safe_logging import LastingWarning, SafeLogger
 from waypost._base.os.tasks import start_task
 from waypost._base.protocol.instance_address import PLACEHOLDER_PORT
 from waypost._base.protocol.native import provider_wire, wire
@@ -90,6 +92,7 @@ class ClientSession:
         self._views = views
         self._changed = asyncio.Event()
         self._cluster = ""
+        self._blocked_loop = LastingWarning(log, logging.ERROR)
 
         self._sender = CommandSender(
             self.desired_state,
@@ -100,7 +103,7 @@ class ClientSession:
         )
         self._attachment = self._sender.attachment
         self._loop = asyncio.get_running_loop()
-        self._verifications: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
         self._verify_paused_until = 0.0
         self._waiting_drains = asyncio.Semaphore(_WAITING_DRAINS_MAX)
 
@@ -270,8 +273,12 @@ class ClientSession:
     def report_blocked_loop(self, is_blocked: bool) -> None:
         """Report that the application's event loop is blocked, or that it has recovered."""
         if is_blocked:
-            log.error(
+            self._blocked_loop.warn(
                 "The event loop has been blocked for a minute. Marking its instances as critical."
+            )
+        else:
+            self._blocked_loop.end(
+                "The event loop runs again. Restoring the health of its instances."
             )
         self.set_unable("the provider's event loop is blocked" if is_blocked else "")
 
@@ -279,6 +286,22 @@ class ClientSession:
         """Report this process's instances as critical for a reason, or pass "" to end that."""
         self.desired_state.set_unable(why)
         self._sender.push()
+
+    def log_acknowledgment(self, desired: DesiredInstance, text: str) -> None:
+        """Log ``text`` with the instance id once a change that caused a warning is stored."""
+
+        async def wait(version: int) -> None:
+            while desired.awaits_acknowledgment(version):
+                await self._changed.wait()
+            if desired.state == "registered":
+                log.warning(text, desired.instance.id)
+
+        self._start("acknowledgment", partial(wait, desired.version))
+
+    def _start(self, name: str, work: Callable[[], Coroutine[None, None, None]]) -> None:
+        task = start_task(name, work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     # Testing whether a new instance is reachable
 
@@ -288,9 +311,7 @@ class ClientSession:
         A failure only leads to a warning in the log, and never ends the registration.
         """
         if self.registers and desired.instance.port != PLACEHOLDER_PORT:
-            task = start_task("connection test", partial(self._verify, desired))
-            self._verifications.add(task)
-            task.add_done_callback(self._verifications.discard)
+            self._start("connection test", partial(self._verify, desired))
 
     async def _verify(self, desired: DesiredInstance) -> None:
         while desired.state == "pending":
@@ -376,7 +397,7 @@ class ClientSession:
 
     async def close(self) -> None:
         """Close the session. The registry then removes the session's instances immediately."""
-        for task in list(self._verifications):
+        for task in list(self._tasks):
             task.cancel()
 
         # Registrations may have followed an ATTACH request that is still in flight.

@@ -41,7 +41,7 @@ def instrument(name: str | None = None, **options: Unpack[HookOptions]) -> None:
     """
     if name is not None or options:
         conceal_registry(options)
-        validate_hook_options(options)
+        validate_hook_options(name, options)
         if name is not None:
             validate_service(name)
         else:

@@ -30,7 +30,7 @@ def registered(name: str, **options: Unpack[HookOptions]) -> Callable[[Any], Non
         TypeError: An option is unknown.
     """
     conceal_registry(options)
-    validate_hook_options(options)
+    validate_hook_options(name, options)
 
     # Constructing a ``Hook`` validates the name and the options. Only its options are needed.
     checked_options = Hook(name, options).settings.options

@@ -6,7 +6,8 @@ The following forms are accepted:
     registry.internal                          a host with the default port
     [2001:db8::1]:8300                         IPv6 in brackets (RFC 3986, section 3.2.2)
 
-This module does not read environment variables. The caller supplies the text to parse.
+This module does not read environment variables. The caller supplies the text to parse. No error
+quotes that text, because a malformed one may contain a token.
 """
 
 import re
@@ -14,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from waypost._base.net.host_port import join_host_port, parse_host_port
+from waypost._base.net.host_port import MalformedAddress, join_host_port, parse_host_port
 from waypost._base.protocol.access.credentials import is_random
-from waypost.errors import Invalid, redacted, shortened
+from waypost.errors import Invalid, redacted
 
 PORT_DEFAULT: Final = 8300
 ADDRESS_DEFAULT: Final = f"127.0.0.1:{PORT_DEFAULT}"
@@ -46,7 +47,7 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
     """
     rest = text.strip()
     # A text that may contain a token must neither be quoted in an error nor be looked up in DNS.
-    has_random_word = any(is_random(word) for word in re.split(r"[\s,/#]", rest))
+    has_random_word = any(is_random(word.replace(".", "")) for word in re.split(r"[\s,/#:]", rest))
     if "@" in rest or redacted(rest) != rest or has_random_word:
         raise Invalid(
             "The address contains a user name or a token. Use 'host:port', or the entire "
@@ -55,43 +56,42 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
         )
 
     scheme, separator, after = rest.partition("://")
+    if scheme in ("http", "https") and separator:
+        raise _invalid(
+            f"{scheme}:// is not the scheme of the native protocol",
+            f"Use the registry's native port ({PORT_DEFAULT} by default), without {scheme}://.",
+        )
     if separator:
         if scheme != _SCHEME:
-            raise _invalid(
-                text, f"{scheme}:// is not the scheme of the native protocol", _wrong_scheme(scheme)
-            )
+            raise _invalid("the text before '://' is not the scheme of the native protocol")
         rest = after
 
     rest = rest.removesuffix("/")
     if not rest:
-        raise _invalid(text, "it contains no host")
+        raise _invalid("it contains no host")
 
-    listed = [_parse_one(text, part.strip()) for part in rest.split(",")]
+    parts = rest.split(",")
+    listed = [
+        _parse_one(part.strip(), f"Address {number}" if len(parts) > 1 else "The address")
+        for number, part in enumerate(parts, 1)
+    ]
     addresses = tuple(dict.fromkeys(listed))
     if len(addresses) > ADDRESSES_MAX:
-        raise _invalid(
-            text, f"it lists {len(addresses)} addresses, but the limit is {ADDRESSES_MAX}"
-        )
+        raise _invalid(f"it lists {len(addresses)} addresses, but the limit is {ADDRESSES_MAX}")
     return addresses
 
 
-def _parse_one(text: str, part: str) -> Address:
+def _parse_one(part: str, subject: str) -> Address:
     if not part:
-        raise _invalid(text, "the list has an empty entry, caused by an extra comma")
+        raise _invalid("the list has an empty entry, caused by an extra comma")
     if part.count(":") > 1 and not part.startswith("["):
-        raise _invalid(text, f"{part!r} is an IPv6 address without brackets", f"Use [{part}]:8300.")
+        remedy = "Use 'host:port', with brackets around an IPv6 host, as in [::1]:8300."
+        raise _invalid("it has more than one ':'", remedy, subject)
     try:
         return Address(*parse_host_port(part, PORT_DEFAULT))
-    except ValueError as error:
-        raise _invalid(text, str(error)) from None
+    except MalformedAddress as error:
+        raise _invalid(error.unquoted, subject=subject) from None
 
 
-def _invalid(text: str, what: str, remedy: str = _REMEDY) -> Invalid:
-    shown = shortened(text, 80)
-    return Invalid(f"The address {shown!r} is invalid: {what}. {remedy}", field="address")
-
-
-def _wrong_scheme(scheme: str) -> str:
-    if scheme in ("http", "https"):
-        return f"Use the registry's native port ({PORT_DEFAULT} by default), without {scheme}://."
-    return _REMEDY
+def _invalid(what: str, remedy: str = _REMEDY, subject: str = "The address") -> Invalid:
+    return Invalid(f"{subject} is invalid: {what}. {remedy}", field="address")

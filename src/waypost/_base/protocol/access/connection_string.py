@@ -10,7 +10,7 @@ The following forms are accepted:
 
 If the string has a fingerprint, the client uses TLS and connects only to nodes of that registry.
 Without one, it sends its token only to loopback. Tokens are secret, so they never appear in a repr
-or an error message.
+or an error message. A typo can put a token anywhere, so no error quotes a malformed string.
 
 A static address, such as ``static:orders=127.0.0.1:8001,127.0.0.1:8002,billing=127.0.0.1:8003``,
 lists instances instead. Its client never connects to a registry, and serves them from its cache.
@@ -31,7 +31,9 @@ from waypost._base.connection_files import ADDRESS_VARIABLE, read_connection_fil
 from waypost._base.os.concealed import clearing_locals, conceal, reveal
 from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT, Address, parse_addresses
 from waypost._base.protocol.access.credentials import (
+    fault_of_secret,
     is_random,
+    quotable,
     validate_token,
     without_misplaced_secret,
 )
@@ -80,22 +82,28 @@ def parse_static(text: str, qualify: Callable[[str], str]) -> tuple[Instance, ..
 
     instances: list[Instance] = []
     service = ""
-    for item in re.findall(r"[^,;\s]+", text.removeprefix(STATIC)):
+    for number, item in enumerate(re.findall(r"[^,;\s]+", text.removeprefix(STATIC)), 1):
         match = _ITEM.fullmatch(item)
         if match and match["service"]:
             service = match["service"]
         if match is None or not service:
-            raise Invalid(
-                f"The static address {item[:80]!r} does not have the form NAME=HOST:PORT. Use a "
-                "list such as 'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'.",
-                field="address",
-            )
+            raise _invalid_entry(number, "does not have the form NAME=HOST:PORT")
 
         (address,) = parse_addresses(match["address"])
-        name = qualify(service)
-        instance = Instance(name, f"static-{len(instances) + 1}", address.host, address.port)
-        instances.append(validate_instance(instance))
+        try:
+            instance = Instance(qualify(service), f"static-{number}", address.host, address.port)
+            instances.append(validate_instance(instance))
+        except Invalid as error:
+            raise _invalid_entry(number, f"has an invalid {error.field or 'name'}") from None
     return tuple(instances)
+
+
+def _invalid_entry(number: int, problem: str) -> Invalid:
+    return Invalid(
+        f"Entry {number} of the static list {problem}. Use a list such as "
+        "'static:orders=127.0.0.1:8001,billing=127.0.0.1:8002'.",
+        field="address",
+    )
 
 
 class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -112,8 +120,13 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     # The file from which the connection string was loaded, or None if it was passed directly.
     file: Path | None = None
 
-    # The end of an error message if the string is the value of `$WAYPOST`, or else "".
-    advice: str = ""
+    # A sentence for error messages if the string is the value of `$WAYPOST`, or else "".
+    origin: str = ""
+
+    @property
+    def advice(self) -> str:
+        """The end of the message of an error which shows that the string itself is wrong."""
+        return _advice_for(self.origin)
 
     def __repr__(self) -> str:
         return f"ConnectionString({','.join(map(str, self.addresses))!r})"
@@ -137,7 +150,7 @@ class ConnectionString(msgspec.Struct, frozen=True, kw_only=True, gc=False):
             latest = parse_connection_string(f"@{self.file}")
         except Invalid as error:
             raise Unavailable(error.message) from None
-        return msgspec.structs.replace(latest, advice=self.advice)
+        return msgspec.structs.replace(latest, origin=self.origin)
 
 
 def parse_connection_string(text: str) -> ConnectionString:
@@ -149,32 +162,33 @@ def parse_connection_string(text: str) -> ConnectionString:
     """
     # Keep the token out of the local variables that a traceback may show.
     text = conceal(text)
-    with naming_variable(text) as advice, clearing_locals():
-        return msgspec.structs.replace(_load(reveal(text).strip()), advice=advice)
+    with naming_variable(text) as origin, clearing_locals():
+        return msgspec.structs.replace(_load(reveal(text).strip()), origin=origin)
 
 
 @contextmanager
 def naming_variable(text: str) -> Generator[str]:
-    """Yield the advice for a concealed address, and add it to the errors of the block."""
-    advice = _advice_for(reveal(text).strip())
+    """Yield the origin of a concealed address, and add advice to the errors of the block."""
+    origin = _origin_of(reveal(text).strip())
     try:
-        yield advice
+        yield origin
     except WaypostError as error:
-        add_advice(error, advice)
+        add_advice(error, _advice_for(origin))
         raise
 
 
-def _advice_for(text: str) -> str:
+def _origin_of(text: str) -> str:
     # Commands and hooks pass the variable's value as an argument, so only a comparison finds it.
     if not text or text != os.environ.get(ADDRESS_VARIABLE, "").strip():
         return ""
 
-    advice = (
-        f"The address comes from $WAYPOST. Correct the variable, or run '{_UNSET}' to use "
-        f"{ADDRESS_DEFAULT}."
-    )
+    origin = "The address comes from $WAYPOST."
     is_bare_name = re.fullmatch(r"\w[\w./-]*", text) is not None
-    return f"{advice} For a file, set WAYPOST=@FILE." if is_bare_name else advice
+    return f"{origin} For a file, set WAYPOST=@FILE." if is_bare_name else origin
+
+
+def _advice_for(origin: str) -> str:
+    return origin and f"{origin} Correct the variable, or run '{_UNSET}' to use {ADDRESS_DEFAULT}."
 
 
 def add_advice(error: WaypostError, advice: str) -> None:
@@ -212,7 +226,7 @@ def _load(text: str) -> ConnectionString:
 
     file = Path(text[1:])
     try:
-        parsed = _parse(read_connection_file(str(file)).strip().removeprefix(_VARIABLE))
+        content = read_connection_file(str(file)).strip().removeprefix(_VARIABLE)
     except OSError as error:
         why = error.strerror
         fix = "It should contain the connection string printed by 'waypost allow'."
@@ -223,9 +237,22 @@ def _load(text: str) -> ConnectionString:
             )
         elif "~" in file.parts:
             fix = "A shell does not expand '~' after '@'. Write $HOME or the full path instead."
-        shown = without_misplaced_secret(redacted(str(file)))
+        shown = quotable_path(file)
         raise Invalid(f"The file {shown} cannot be read ({why}). {fix}", field="address") from None
-    return msgspec.structs.replace(parsed, file=file)
+
+    if not content:
+        raise Invalid(
+            f"The file {file} is empty. Save the connection string from 'waypost allow' in it.",
+            field="address",
+        )
+    return msgspec.structs.replace(_parse(content), file=file)
+
+
+def quotable_path(file: Path) -> str:
+    """Return a path from a connection string for an error. One that exists is not a secret."""
+    if file.parent.name and os.path.lexists(file.parent):
+        return str(file.parent / quotable(file.name))
+    return quotable(str(file))
 
 
 def connection_text(
@@ -274,8 +301,8 @@ def _split_credential(text: str) -> tuple[str, Path | None, str]:
             validate_token(credential)
         except Invalid:
             raise Invalid(
-                "The text before '@' is not a valid token. Use the connection string printed by "
-                "'waypost allow'.",
+                f"The token before '@' {fault_of_secret(credential)}. Use the connection string "
+                "printed by 'waypost allow'.",
                 field="token",
             ) from None
         return credential, None, rest
@@ -318,9 +345,18 @@ def _parse(text: str) -> ConnectionString:
     if match and not is_random(match["namespace"]):
         addresses, namespace = match.groups()
 
+    parsed = parse_addresses(addresses)
+    try:
+        namespace = namespace and validate_namespace(namespace)
+    except Invalid:
+        raise Invalid(
+            "The text after '/' is not a valid namespace. Copy the entire connection string.",
+            field="namespace",
+        ) from None
+
     return ConnectionString(
-        addresses=parse_addresses(addresses),
-        namespace=validate_namespace(namespace) if namespace else "",
+        addresses=parsed,
+        namespace=namespace,
         token=token,
         fingerprint=fingerprint,
         jwt_file=jwt_file,

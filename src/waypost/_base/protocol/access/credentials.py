@@ -61,6 +61,9 @@ _DIGITS: Final = "0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz
 _RANDOM_CHARS: Final = 43  # The number of base-62 digits needed for 256 bits.
 _CHECKSUM_CHARS: Final = 6  # The number of base-62 digits needed for a CRC-32.
 _HEX: Final = re.compile(r"[0-9a-f]+")
+_BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]{16,}={0,2}")
+# A name that people write, such as "waypost-node12" or "Registry_2".
+_PLAIN_NAME: Final = r"(?:(?:[A-Z]?[a-z]++|[A-Z]++)?\d{0,5}+(?:[_-]|$))+"
 # Hexadecimal digits that are neither part of a longer path nor a fingerprint after "#".
 _BARE_HEX: Final = r"(?<![\w/\\.#-])[0-9A-Fa-f-]+(?![\w/\\-]|\.\w)"
 
@@ -81,12 +84,24 @@ def is_complete(prefix: str, text: str) -> bool:
 
 def is_random(text: str) -> bool:
     """Return True if a user-supplied secret looks like at least 120 random bits in hexadecimal."""
+    return not fault_of_secret(text)
+
+
+def fault_of_secret(text: str) -> str:
+    """Return why a user-supplied secret is refused, such as "is empty", or "" if it is not."""
     digits = text.lower().replace("-", "")
-    return (
-        _HEX.fullmatch(digits) is not None
-        and len(digits) >= HEX_DIGITS_MIN
-        and len(set(digits)) >= _DIFFERENT_DIGITS_MIN
-    )
+    if not text:
+        return "is empty"
+    if len(text.split()) > 1:
+        return "contains a space or a line break"
+    if not _HEX.fullmatch(digits):
+        is_base64 = _BASE64.fullmatch(text) and _has_both_cases(text)
+        return "looks like Base64, not hexadecimal" if is_base64 else "is not hexadecimal"
+    if len(digits) < HEX_DIGITS_MIN:
+        return f"is too short, with {len(digits)} of {HEX_DIGITS_MIN} digits"
+    if len(set(digits)) < _DIFFERENT_DIGITS_MIN:
+        return "repeats a few digits, so it is too easy to guess"
+    return ""
 
 
 def validate_token(token: str) -> None:
@@ -94,14 +109,14 @@ def validate_token(token: str) -> None:
 
     Raises:
         Unauthenticated: A generated token is truncated or mistyped.
-        Invalid: A user-supplied token is too easy to guess.
+        Invalid: A user-supplied token is not a long, random, hexadecimal number.
     """
     if token.startswith((TOKEN_PREFIX, INVITE_PREFIX)):
         if not is_complete(token[: len(TOKEN_PREFIX)], token):
             raise Unauthenticated("The token is incomplete or contains a typo. Copy it again.")
-    elif not is_random(token):
+    elif fault := fault_of_secret(token):
         raise Invalid(
-            f"The token is too easy to guess. Use at least {HEX_DIGITS_MIN} random hexadecimal "
+            f"The token {fault}. Use at least {HEX_DIGITS_MIN} random hexadecimal "
             "digits, such as the output of 'openssl rand -hex 32'.",
             field="token",
         )
@@ -122,6 +137,29 @@ def without_misplaced_secret(text: str) -> str:
     Use this for no other text, because ids and fingerprints look like such secrets.
     """
     return re.sub(_BARE_HEX, lambda word: "..." if is_random(word[0]) else word[0], text)
+
+
+def quotable(text: str) -> str:
+    """Return a host or a path from a connection string, with "..." for all that may be a secret.
+
+    A typo can move a token there, and can damage it beyond recognition. This function therefore
+    recognizes what is harmless instead: short words, and names that people write.
+    """
+
+    def shown(run: re.Match[str]) -> str:
+        # Base64 contains slashes, so one doubtful word hides its neighbors too.
+        return run[0] if all(map(_is_harmless, re.split(r"[+/=]", run[0]))) else "..."
+
+    return re.sub(r"[\w+/=-]+", shown, text)
+
+
+def _is_harmless(word: str) -> bool:
+    chars_max = 7 if _has_both_cases(word) else 12  # Docker's host names have 12 digits.
+    return len(word) <= chars_max or bool(re.fullmatch(_PLAIN_NAME, word) and not is_random(word))
+
+
+def _has_both_cases(text: str) -> bool:
+    return text not in (text.lower(), text.upper())
 
 
 def _checksum(body: str) -> str:

@@ -50,7 +50,7 @@ def test_duplicate_address_is_dropped() -> None:
         ("a:1/path", "not a port"),
         ("a:1?x", "not a port"),
         ("a:1#x", "not a port"),
-        ("::1", r"Use \[::1\]:8300"),
+        ("::1", r"as in \[::1\]:8300"),
         ("[::1", "must be"),
         ("[::1]8300", "must be"),
         ("[::1]:", "not a port"),
