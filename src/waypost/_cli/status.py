@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import defaultdict
-from contextlib import suppress
 from typing import Final, cast
 
 import click
@@ -23,7 +22,7 @@ from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, shown_server
 from waypost._cli.output import echo
 from waypost._client.registry import core_of
-from waypost.errors import WaypostError
+from waypost.errors import Unavailable, WaypostError
 from waypost.model._names import command_argument
 
 # How long the command waits for the failing routes, which a working node sends at once.
@@ -48,22 +47,28 @@ async def status(registry: waypost.Registry, details: bool) -> int:
         await client_loop_of(core).run(core.requests.send(STATUS, lambda: "cluster"))
     )
 
-    routes = list[FailingRoute]()
+    routes: list[FailingRoute] | None
     # A node with problems may fail to return the routes. Show the problems even in that case.
-    with suppress(WaypostError, TimeoutError):
+    try:
         async with asyncio.timeout(_ROUTES_S):
             body = await core.inspect(Inspect("routes"))
         routes = msgspec.json.decode(body, type=list[FailingRoute])
+    except Unavailable, TimeoutError:
+        routes = None
+    except WaypostError:  # The token may not see routes.
+        routes = []
 
     if output.is_for_people():
-        _print_problems(node, routes)
+        _print_problems(node, routes or [])
+        if routes is None:
+            echo("Whether routes fail is unknown, because the node did not send them.")
         echo("")
         if details:
             _print_details(node)
         else:
             _print_summary(node)
     else:
-        output.print_json(_fields(node) | {"routes": routes})
+        output.print_json(_fields(node) | {"routes": routes or []})
 
     return exits.NOT_AS_WANTED if any(problem.is_failure for problem in node.problems) else exits.OK
 
@@ -107,18 +112,22 @@ def _print_summary(node: NodeStatus) -> None:
     members = output.count_text(len(node.members), "member")
     services = output.count_text(node.services, "service")
     instances = output.count_text(node.instances, "instance")
+    # A node that applies no writes may have missed changes.
+    has = "The registry has" if node.writable else "As far as this node knows, the registry has"
     echo(
         f"Node {node.node} {writes}. Authentication is in {node.mode} mode.",
-        f"The registry has {members}, {services} and {instances}.",
+        f"{has} {members}, {services} and {instances}.",
         "For more, run 'waypost list services' or 'waypost status --details'.",
     )
 
 
 def _print_details(node: NodeStatus) -> None:
+    versions = dict.fromkeys(node.members, "unknown")
+    versions |= {name: build.version for name, build in node.builds.items()}
     shown = _fields(node) | {
         "without_token": ", ".join(node.without_token),
         "https_port": node.https_port or "",
-        "builds": ", ".join(f"{name} {build.version}" for name, build in node.builds.items()),
+        "builds": ", ".join(f"{name} {version}" for name, version in versions.items()),
         "uptime_s": f"{node.uptime_s:.0f} s",
         "age_ms": f"{node.age_ms} ms",
     }

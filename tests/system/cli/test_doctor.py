@@ -94,6 +94,15 @@ def test_cluster_without_leader_is_rated_bad() -> None:
     assert states(findings, "leader") == ["bad"]
 
 
+def test_nothing_is_concluded_about_a_silent_member() -> None:
+    silent = Seen("b", "h:2", unready_reason="no response")
+
+    findings = {each.check: each for each in judge_together([report("a", leader=""), silent])}
+
+    assert (findings["version"].state, findings["version"].what) == ("note", "1.0, unknown on b")
+    assert "The state of b is unknown." in findings["leader"].what
+
+
 def test_registry_on_etcd_needs_no_leader() -> None:
     findings = judge_together([report("a", engine="etcd", leader="")])
 

@@ -289,12 +289,17 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
     if not statuses:
         return []
 
+    members = {name for status in statuses.values() for name in status.members}
+    silent = ", ".join(sorted(members - statuses.keys()))
+
     def compare(field: str, state_if_different: State, remedy: str) -> Finding:
         """Check that all members report the same value for a field of ``NodeStatus``."""
         values = {name: str(getattr(status, field)) for name, status in statuses.items()}
         distinct_values = set(values.values())
         if len(distinct_values) == 1:
             (common_value,) = distinct_values
+            if silent:
+                return Finding(field, "note", f"{common_value or 'none'}, unknown on {silent}")
             return Finding(field, "good", common_value or "none")
 
         text = ", ".join(f"{name} reports {value or 'none'}" for name, value in values.items())
@@ -311,11 +316,15 @@ def judge_together(seen: Sequence[Seen]) -> list[Finding]:
     elif any(status.leader for status in statuses.values()):
         remedy = "Run this command again. If the nodes still disagree, check the network."
         findings.append(compare("leader", "poor", remedy))
-    else:
+    elif silent:
+        text = f"The nodes that responded have no leader. The state of {silent} is unknown."
         remedy = (
-            "Start the members that are down. If they are permanently lost, run 'waypost "
-            "cluster recover'."
+            "Start the members that are down, and check the network. If they are permanently "
+            "lost, run 'waypost cluster recover'."
         )
+        findings.append(Finding("leader", "bad", text, remedy))
+    else:
+        remedy = "Run this command again. If there is still no leader, check the network."
         findings.append(
             Finding("leader", "bad", "The cluster has no leader and cannot accept writes.", remedy)
         )

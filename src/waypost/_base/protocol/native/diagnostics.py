@@ -377,6 +377,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The ids of the instances that ``why`` names. A crashed one is no longer registered."""
     rejected: int = 0
     """The number of usable instances of rejected versions. They do not count toward the minimum."""
+    zero_weight: int = 0
+    """The number of instances that get no calls because their weight is 0."""
 
     @property
     def is_below_minimum(self) -> bool:
@@ -449,7 +451,7 @@ class Overview(msgspec.Struct, frozen=True):
     services: list[ServiceHealth]
     """The listed services, least healthy first."""
     failures: dict[str, Failure] = {}
-    """One unhealthy instance of each listed service that has any."""
+    """The least healthy instance of each listed service that has an unhealthy one."""
     splits: dict[str, Split] = {}
     """The split and the latest rollout of each listed service that has either."""
     with_bad_calls: int | None = None
@@ -460,9 +462,9 @@ class Overview(msgspec.Struct, frozen=True):
     without_reports: int = 0
     """The number of matching services about whose calls nothing is known."""
     namespaces: list[str] = []
-    """The first 1,000 namespaces of all services, whether they match or not.
+    """The first 1,000 namespaces with a service, worker, job or key, whether it matches or not.
 
-    The list includes ``/`` if a service has no namespace. It is empty if the request's limit is 0.
+    The list includes ``/`` if one of them has no namespace. It is empty if the limit is 0.
     """
     routes: list[FailingRoute] = []
     """The routes that fail most now, among the namespace's services that the client may operate."""

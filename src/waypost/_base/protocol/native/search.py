@@ -24,6 +24,8 @@ class FoundInstance(msgspec.Struct, frozen=True, gc=False):
     health: Health
     suspect: bool
     """Whether the registry has stopped hearing from the instance."""
+    weight: float | None = None
+    """The relative share of traffic. 0 means no traffic, and null counts as 1."""
 
 
 class FoundKey(msgspec.Struct, frozen=True, gc=False):

@@ -1,6 +1,7 @@
 """Explain why services and instances are unhealthy, with the output of failing checks."""
 
 from collections.abc import AsyncGenerator
+from itertools import chain
 from typing import Final
 
 from waypost._base.protocol.health_checks import SEVERITIES
@@ -12,10 +13,10 @@ from waypost._server.features.traffic.instance_faults import InstanceFault
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import cooperatively
 from waypost._server.runtime.problems import listed
-from waypost.model import Instance, ServiceName
+from waypost.model import Instance, Record, ServiceName
 
-# The states that indicate a fault. Starting and draining are part of a normal deployment.
-FAILING: Final = frozenset(("warning", "critical", "suspect"))
+# The states that indicate a fault, the worst first. Starting and draining are part of a deployment.
+FAILING: Final = ("critical", "suspect", "warning")
 
 # The length of a check's output in a list. The instance's own checks have the full text.
 OUTPUT_CHARS_MAX: Final = 300
@@ -40,6 +41,8 @@ def explain(health: ServiceHealth, crash: Crash | None) -> str:
     if health.instances:
         counts = ", ".join(f"{count} {state}" for state, count in health.by_health.items())
         usable = f"Usable instances: {health.pickable} of {health.instances} ({counts})."
+        if health.zero_weight:
+            usable += f" Instances with a weight of 0 get no calls ({health.zero_weight})."
         minimum = f"The declared minimum is {health.min_instances}."
         return f"{usable} {minimum}" if health.is_below_minimum else usable
 
@@ -98,11 +101,36 @@ async def failures_of(catalog: CatalogReader, service: ServiceName) -> AsyncGene
 
     ``catalog`` must be the principal's view, which hides the output of protected checks.
     """
-    checks = catalog.checks
     async for record in cooperatively(catalog.records(service)):
-        if record.suspect or record.health in FAILING:
-            instance = record.instance
-            states = (*checks.own((service, instance.id)), *checks.of_node(instance.node))
-            worst = max(states, key=lambda state: SEVERITIES[state.status], default=None)
-            output = worst.output if worst and worst.status != "passing" else ""
-            yield Failure(instance.id, reason_of(record), output[:OUTPUT_CHARS_MAX])
+        if _state_of(record) in FAILING:
+            yield _failure_of(catalog, record)
+
+
+async def worst_failure(catalog: CatalogReader, health: ServiceHealth) -> Failure | None:
+    """Return the failure of a service's least healthy instance, or None if there is none."""
+    state = next((state for state in FAILING if state in health.by_health), None)
+    # Failing calls and recent crashes weigh more than a warning.
+    if state in (None, "warning") and health.faulty and health.instances:
+        return Failure(health.faulty[0], health.why, "")
+    if state is None:
+        return None
+
+    # The faulty instances come first, because another may be critical only for maintenance.
+    faulty = [catalog.find(health.service, instance_id) for instance_id in health.faulty]
+    async for record in cooperatively(chain(faulty, catalog.records(health.service))):
+        if record is not None and _state_of(record) == state:
+            return _failure_of(catalog, record)
+    return None
+
+
+def _state_of(record: Record) -> str:
+    return "suspect" if record.suspect else record.health
+
+
+def _failure_of(catalog: CatalogReader, record: Record) -> Failure:
+    instance = record.instance
+    checks = catalog.checks
+    states = (*checks.own((instance.service, instance.id)), *checks.of_node(instance.node))
+    worst = max(states, key=lambda state: SEVERITIES[state.status], default=None)
+    output = worst.output if worst and worst.status != "passing" else ""
+    return Failure(instance.id, reason_of(record), output[:OUTPUT_CHARS_MAX])

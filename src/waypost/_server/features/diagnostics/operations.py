@@ -222,6 +222,11 @@ class Diagnostics:
                         names.append(service)
             services = await self.services.rows(names, query, order)
 
+            declared = self._node.catalog.declarations
+            async for program in cooperatively([*declared.workers, *declared.jobs]):
+                if catalog.shows(program):
+                    namespaces.add(namespace_of(program) or NO_NAMESPACE)
+
         totals = await _count_services(services)
         has_reports = totals.without_reports < len(services)
 
@@ -232,7 +237,7 @@ class Diagnostics:
 
         page = [row.health for row in services[offset : offset + limit]]
         listed = await self.services.with_traffic(page)
-        failures = await self.services.first_failures(listed)
+        failures = await self.services.worst_failures(listed)
         splits = await _splits_of(catalog, listed)
 
         return Overview(

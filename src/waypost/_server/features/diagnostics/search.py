@@ -189,5 +189,12 @@ def _found_instance(row: Row) -> FoundInstance:
     record = unpack(row)
     each = record.instance
     return FoundInstance(
-        each.service, each.id, each.host, each.port, each.tags, record.health, record.suspect
+        service=each.service,
+        id=each.id,
+        host=each.host,
+        port=each.port,
+        tags=each.tags,
+        health=record.health,
+        suspect=record.suspect,
+        weight=each.weight,
     )

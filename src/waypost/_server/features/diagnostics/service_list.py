@@ -1,7 +1,6 @@
 """List and sort the services with their states, as the principal may see them."""
 
 from collections.abc import Callable, Iterable
-from contextlib import aclosing
 from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
@@ -10,11 +9,7 @@ import msgspec
 from waypost._base.protocol.native.diagnostics import Failure, ServiceHealth
 from waypost._base.protocol.reports.traffic import Level
 from waypost._server.catalog.rows import unpack
-from waypost._server.features.diagnostics.explanations import (
-    FAILING,
-    explain_dependencies,
-    failures_of,
-)
+from waypost._server.features.diagnostics.explanations import explain_dependencies, worst_failure
 from waypost._server.features.diagnostics.missing import MissingServices
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
@@ -160,18 +155,13 @@ class ServiceList:
         traffic = self._traffic.store.summary(health.service)
         return msgspec.structs.replace(health, traffic=traffic) if traffic else health
 
-    async def first_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
-        """Return one failure of each service that has any, by service name."""
+    async def worst_failures(self, services: list[ServiceHealth]) -> dict[str, Failure]:
+        """Return the worst failure of each service that has any, by service name."""
         catalog = self._registry.visible().catalog
         failures = dict[str, Failure]()
         async for health in cooperatively(services):
-            if not FAILING.isdisjoint(health.by_health):
-                async with aclosing(failures_of(catalog, health.service)) as service_failures:
-                    if failure := await anext(service_failures, None):
-                        failures[health.service] = failure
-            # If no instance is unhealthy, fall back to one that is faulty for another reason.
-            if health.faulty and health.instances:
-                failures.setdefault(health.service, Failure(health.faulty[0], health.why, ""))
+            if failure := await worst_failure(catalog, health):
+                failures[health.service] = failure
         return failures
 
     def known_names(self) -> list[str]:

@@ -378,12 +378,14 @@ class ServiceStates:
         )
         pickable = 0
         rejected = 0
+        zero_weight = 0
         counts = Counter[str]()
         versions = Counter[str]()
 
         for record in catalog.records(name):
             counts["suspect" if record.suspect else record.health] += 1
             versions[record.instance.version] += 1
+            zero_weight += record.instance.weight == 0
             if is_pickable(record):
                 pickable += 1
                 if self._is_rejected(record):
@@ -403,7 +405,13 @@ class ServiceStates:
             summary.needs_suspects = yield from self._needs_suspects(name)
         common = dict(versions.most_common(5))  # More do not fit in a row of the overview.
         summary.health = ServiceHealth(
-            name, counts.total(), pickable, dict(counts), versions=common, rejected=rejected
+            name,
+            counts.total(),
+            pickable,
+            dict(counts),
+            versions=common,
+            rejected=rejected,
+            zero_weight=zero_weight,
         )
 
         # The catalog may have changed while the loop above was paused.

@@ -20,7 +20,7 @@ from waypost._base.protocol.health_checks import ALIVE
 from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._base.protocol.native.agent_wire import AgentReport
 from waypost._base.protocol.native.commands import Apply, PutKey
-from waypost._base.protocol.native.declarations import DeclaredService
+from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
 from waypost._base.protocol.reports.traffic import Counts
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._server.cluster.node_config import NodeConfig
@@ -113,6 +113,18 @@ async def test_declarations_need_the_resolve_grant(server: LocalServer) -> None:
     assert "secret" not in own.text
     await server.request("/api/v1/past/b/web", 403, headers=headers)
     assert (await server.request("/api/v1/overview", headers=headers)).json()["namespaces"] == ["a"]
+
+
+@pytest.mark.grants("operate")
+async def test_menu_has_the_namespaces_of_visible_programs(server: LocalServer) -> None:
+    programs = Apply("git", workers={"a/mail": DeclaredWorker()}, jobs={"b/sum": DeclaredJob()})
+    await server.features.registry.write([programs])
+    await enforce(server, {"web": Grants(resolve=("b/*",))})
+
+    for token, menu in ((ADMIN_TOKEN, ["a", "b"]), (token_for("web"), ["b"])):
+        headers = {"Authorization": f"Bearer {token}"}
+        overview = await server.request("/api/v1/overview", headers=headers)
+        assert overview.json()["namespaces"] == menu
 
 
 @pytest.mark.slow

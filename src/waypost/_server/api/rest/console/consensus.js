@@ -128,12 +128,17 @@ function sentence({ kind, node, other, round, index, committed_ms }, { term, quo
 
 function summary(members, { quorum }) {
   const leader = members.find((each) => each.role === "leader")?.name;
-  const spare = members.filter((each) => each.role !== "away").length - quorum;
+  const away = members.filter((each) => each.role === "away").map((each) => each.name);
+  const spare = members.length - away.length - quorum;
+  // The silent members may have failed, or may work on behind a cut in the network.
+  const unknown = t(`The state of ${away.join(", ")} is unknown.`, `${away.join(", ")} 的状态未知。`);
   if (spare < 0)
     return t(
-      "Quorum is lost, so no leader can be elected and no write can be committed.",
-      "没有多数派，就选不出领导者，任何写入都无法生效。",
+      `The members that respond are no quorum, so they can neither elect a leader nor commit a write. ${unknown}`,
+      `有响应的成员不构成多数派，既选不出领导者，也无法让写入生效。${unknown}`,
     );
+  if (!leader && away.length)
+    return t(`No member that responds is the leader yet. ${unknown}`, `有响应的成员中还没有领导者。${unknown}`);
   if (!leader) return t("An election is in progress.", "正在选举。");
   return t(
     `Node ${leader} is the leader and replicates each write. The cluster tolerates ${spare} more node ${spare === 1 ? "failure" : "failures"}.`,
@@ -287,7 +292,9 @@ async function writeCard(write, cluster) {
   const what =
     change?.revision === index
       ? `${change.instance.id} → ${stateWord(change.event)}`
-      : t("no instance changed", "未改动任何实例");
+      : committed_ms === undefined
+        ? t("effect unknown", "结果未知")
+        : t("no instance changed", "未改动任何实例");
   const percent = (ms) => `${(95 * ms) / Math.max(committed_ms ?? 0, ...Object.values(disks), 0.01)}%`;
   const nodeRow = (name) => {
     if (!Object.hasOwn(disks, name))
@@ -368,7 +375,7 @@ function electionCard(events, cluster) {
     table(
       [t("Time", "时间"), t("Latest election", "最近一次选举")],
       steps.map((each) => [time(each.time_ms), sentence(each, cluster)]),
-      t("No elections yet.", "尚未发生过选举。"),
+      t("No node has reported an election.", "没有节点报告过选举。"),
     ),
   );
 }

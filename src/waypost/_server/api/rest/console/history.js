@@ -3,8 +3,9 @@
 import { get, namespace } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, cursorPager, field, instanceLink, paged, reasonOf, serviceLink, table, time } from "./parts.js";
+import { withReason } from "./reasons.js";
 import { phaseOf, splitText, witnessTexts } from "./split.js";
-import { stateWord, t, withOriginal } from "./words.js";
+import { stateWord, t } from "./words.js";
 
 export const title = () => t("History", "历史");
 export let EVERY_MS = 1000;
@@ -101,5 +102,5 @@ function reasons({ kind, instance, differences }) {
       : reasonOf({ ...instance, why: "" }),
     kind === "changed" && !differences && t("its earlier state is unknown", "此前的状态未知"),
   ];
-  return withOriginal(own.filter(Boolean).join(t("; ", "；")), instance.why, "; ");
+  return withReason(own.filter(Boolean).join(t("; ", "；")), instance.why);
 }

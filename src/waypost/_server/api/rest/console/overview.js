@@ -1,7 +1,7 @@
 // The overview page, which shows the cluster status and the least healthy services.
 
 import { get, link, namespace, session } from "./api.js";
-import { writeTiles } from "./cluster.js";
+import { lastKnownTile, writeTiles } from "./cluster.js";
 import { h } from "./dom.js";
 import { errorTone, figureCells, figureHeadings, sparkline, statusesOf } from "./figures.js";
 import { changeTable, eventsOf } from "./history.js";
@@ -18,14 +18,14 @@ import {
   problemList,
   serviceTone,
   table,
-  tile,
   toneOf,
 } from "./parts.js";
 import { programCard } from "./programs.js";
+import { translated } from "./reasons.js";
 import { sitesCard } from "./site.js";
 import { phaseOf, splitText } from "./split.js";
 import { routeCard } from "./traffic.js";
-import { t } from "./words.js";
+import { isChinese, t, withOriginal } from "./words.js";
 
 export const title = () => t("Overview", "概览");
 
@@ -34,7 +34,7 @@ export async function show(place) {
   const [now, { programs }, past] = await Promise.all([
     get("overview", { name, order, offset, limit: PAGE_SIZE, namespace: namespace(), ...conditions(place) }),
     get("programs", { namespace: namespace() }),
-    get("history", { since: "15m", limit: 8, namespace: namespace() }).catch(() => ({ changes: [] })),
+    get("history", { since: "15m", limit: 8, namespace: namespace() }).catch(() => null),
   ]);
   const none = now.status.services
     ? t("No matching services.", "没有符合条件的服务。")
@@ -58,6 +58,7 @@ export async function show(place) {
     h(
       "section.services",
       h("div.row.filters", h("h2", t("Services", "服务")), field("name", t("Name", "名称")), filters()),
+      !now.status.writable && h("p.warn", t("These are the states that this node last knew.", "以下是此节点最后已知的状态。")),
       table(
         headings,
         now.services.map((each) => serviceRow(each, now)),
@@ -68,7 +69,12 @@ export async function show(place) {
     programCard(programs),
     routeCard(now.routes, true),
     Boolean(now.status.sites) && sitesCard(now.status.sites),
-    card(t("Recent changes", "最近的变更"), changeTable(eventsOf(past).slice(0, 8))),
+    card(
+      t("Recent changes", "最近的变更"),
+      past
+        ? changeTable(eventsOf(past).slice(0, 8))
+        : h("p.soft", t("Unknown, because the node did not send its history.", "未知：节点没有返回历史记录。")),
+    ),
   ];
 }
 
@@ -94,20 +100,23 @@ function welcome() {
   );
 }
 
-const tiles = ({ down, degraded, with_bad_calls, without_reports, matching }, scope) => [
-  tile(
+const tiles = ({ status, down, degraded, with_bad_calls, without_reports, matching }, scope) => [
+  lastKnownTile(
+    status,
     t("Services down", "不可用的服务") + scope,
     down,
     t(`of ${matching} have no usable instance`, `共 ${matching} 个服务`),
     down ? "bad" : "good",
   ),
-  tile(
+  lastKnownTile(
+    status,
     t("Services degraded", "部分可用的服务") + scope,
     degraded,
     t("lack instances, or fail their calls", "实例不足或调用失败"),
     degraded ? "warn" : "good",
   ),
-  tile(
+  lastKnownTile(
+    status,
     t("Services with bad calls", "调用异常的服务") + scope,
     with_bad_calls ?? "–",
     without_reports
@@ -132,7 +141,13 @@ function serviceRow(health, { failures, splits }) {
     ...figureCells(traffic),
     traffic ? sparkline(traffic.sparkline) : h("span.soft", noFigures),
     versionList(health),
-    [causeNote(health), errorNote(health), own(splits) && splitNote(own(splits)), instanceNote(health, own(failures))],
+    [
+      causeNote(health),
+      errorNote(health),
+      own(splits) && splitNote(own(splits)),
+      weightNote(health),
+      instanceNote(health, own(failures)),
+    ],
   ];
 }
 
@@ -172,13 +187,29 @@ function splitNote(split) {
   return [badge(phaseOf(rollout)), h("span.soft", `${t("rollout of", "发布")} ${rollout.version} `)];
 }
 
-function instanceNote({ service, state, by_health }, failure) {
+function weightNote({ zero_weight: count }) {
+  const english =
+    count === 1
+      ? "1 instance gets no calls, because its weight is 0"
+      : `${count} instances get no calls, because their weight is 0`;
+  return count > 0 && h("span.soft", t(english, `${count} 个实例权重为 0，因此不接收调用`), " ");
+}
+
+function failureText({ why, output }, health) {
+  // The node may repeat its English summary of the service, which the other notes give in Chinese.
+  if (isChinese() && why === health.why) return "";
+  const [chinese, rest] = translated(why);
+  return withOriginal(chinese, output || rest);
+}
+
+function instanceNote(health, failure) {
+  const { service, state, by_health } = health;
   if (state === "absent") return h("span.soft", t("needs no instances", "不需要实例"));
   const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
-  const reason = failure && (failure.output || failure.why);
+  const reason = failure && failureText(failure, health);
   return h(
     "span",
     counts.sort().map(([state, count]) => badge(state, count)),
-    failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && `: ${reason}`)],
+    failure && [instanceLink({ service, id: failure.id }), h("span.soft", reason && [t(": ", "："), reason])],
   );
 }

@@ -2,7 +2,7 @@
 
 import { amendPlace, get, link, namespace, NO_NAMESPACE, place } from "./api.js";
 import { h } from "./dom.js";
-import { addressOf, badge, card, instanceLink, PAGE_SIZE, pager, serviceLink, stateOf, table } from "./parts.js";
+import { addressOf, badge, card, instanceLink, PAGE_SIZE, pager, reasonOf, serviceLink, stateOf, table } from "./parts.js";
 import { t } from "./words.js";
 
 export const title = () => t("Search", "搜索");
@@ -68,7 +68,7 @@ export async function show({ text = "", offset }) {
         instanceLink(each),
         serviceLink(each.service),
         addressOf(each),
-        badge(stateOf(each)),
+        [badge(stateOf(each)), reasonOf(each)],
         each.tags.join(", "),
       ]),
     ),

@@ -3,7 +3,8 @@
 import { get, inPath, link, place } from "./api.js";
 import { h } from "./dom.js";
 import { addressOf, badge, card, field, paged, reasonOf, stateOf, table } from "./parts.js";
-import { countedText, t } from "./words.js";
+import { withReason } from "./reasons.js";
+import { countedText, durationText, t } from "./words.js";
 
 export const title = () => `${t("Site", "站点")} ${place().site}`;
 
@@ -37,10 +38,10 @@ export async function show({ site, service, name = "" }) {
 export function sitesCard(sites) {
   const rows = sites.map(({ site, up, unready_reason, age_ms, revision }) => [
     h("a", { href: link("site", { site }) }, site),
-    [up ? h("strong.good", t("up", "正常")) : h("strong.bad", t("down", "中断")), h("small", unready_reason)],
+    [up ? h("strong.good", t("up", "正常")) : h("strong.bad", t("down", "中断")), h("small", withReason("", unready_reason))],
     age_ms === null
       ? t("never connected", "从未连通")
-      : [`${(age_ms / 1000).toFixed(1)} s`, h("small", `${t("revision", "修订号")} ${revision}`)],
+      : [durationText(age_ms / 1000), h("small", `${t("revision", "修订号")} ${revision}`)],
   ]);
   const headings = [t("Site", "站点"), t("Link", "链路"), t("Data age", "副本时效")];
   return card(t("Other sites", "其他站点"), table(headings, rows));
