@@ -49,6 +49,21 @@ def test_connection_string_from_allow_is_enough_to_connect(
     assert cli.run("list", "services", server=open_server).code == 0
 
 
+def test_refused_program_is_told_a_way_that_works(cli: Cli, admin: str) -> None:
+    shop = cli.run("allow", "shop", "--calls", "pay", "--json", server=admin).json["waypost"]
+    assert cli.run("secure", "--enforce", server=admin).code == 0
+
+    refusal = cli.run("allow", "shop", "--add", "--keys", "x/", server=shop).err
+    assert "--data-dir" in refusal
+    assert "--add" not in refusal
+    assert "--viewer" not in refusal
+
+    for command in ("register till --port=1 --ttl=0", "list identities"):
+        _, fix, _ = cli.run(*command.split(), server=shop).err.rsplit("'", 2)
+        assert cli.run(*shlex.split(fix)[1:], server=admin).code == 0
+        assert cli.run(*command.split(), server=shop).code == 0
+
+
 @pytest.mark.parametrize(("command", "namespace"), [("resolve", "/"), ("watch", "qa")])
 def test_denied_lookup_names_the_command_that_grants_it(
     cli: Cli, admin: str, command: str, namespace: str
@@ -68,7 +83,7 @@ def test_denied_lookup_names_the_command_that_grants_it(
     after = cli.run("whoami", server=web).json["grants"]
     assert set(after.pop("resolve")) > set(before.pop("resolve"))
     assert after == before
-    assert "--resolve" not in cli.run("resolve", "/other*", server=web).err
+    assert "--resolve SERVICE'" in cli.run("resolve", "/other*", server=web).err
 
 
 def test_redirected_allow_warns_that_it_prints_no_new_token(cli: Cli, admin: str) -> None:

@@ -76,7 +76,7 @@ def test_only_an_operator_sets_call_settings(site: Site) -> None:
     site.apply(TEAMS + '[identities.orders]\nregister = ["orders"]\nresolve = ["*"]', file="teams")
     text = '[services.orders.calls]\nserver_name = "a.invalid"'
 
-    assert "needs the grant 'operate'" in site.send("apply", text, by="orders").err
+    assert "waypost allow orders --add --operate" in site.send("apply", text, by="orders").err
     assert site.names() == []
     site.apply(text, by="shop")
 
@@ -409,7 +409,7 @@ def test_only_an_admin_grants_keys_to_a_program(site: Site) -> None:
     refused = site.send("apply", MAIL + 'keys = ["shop/"]', by="ci")
 
     assert refused.code == 4
-    assert "Only an admin may add or change an identity" in refused.err
+    assert "add or change this entry. Only an admin may" in refused.err
 
 
 @pytest.mark.parametrize("action", ["diff", "apply"])

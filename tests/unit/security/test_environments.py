@@ -127,7 +127,7 @@ async def test_denied_change_of_a_machine_names_the_grant(node: Node) -> None:
     body = {"Node": "db", "Address": "127.1.0.1"}
     step = {"Node": {"Verb": "set", "Node": body}}
 
-    assert "--operate '*/*'" in await node.send("", "PUT /v1/catalog/register", 403, json=body)
+    assert "--add --agent db'" in await node.send("", "PUT /v1/catalog/register", 403, json=body)
     assert "--operate '*/*'" in await node.send("", "PUT /v1/txn", 403, json=[step])
 
 

@@ -33,7 +33,12 @@ from waypost._compat.consul.errors import USE_AGENT, ConsulError
 from waypost._compat.consul.names import node_of, service_id_of
 from waypost._compat.consul.nomad import acting_as_job, is_of_job, with_job_permission
 from waypost._compat.consul.precedence import services_on
-from waypost._compat.consul.registration import CheckParent, put_check, remove_same_id
+from waypost._compat.consul.registration import (
+    CheckParent,
+    put_check,
+    remove_same_id,
+    require_registration,
+)
 from waypost._compat.consul.service_forms import (
     ServiceForm,
     WantedService,
@@ -85,6 +90,7 @@ async def register_service(call: Call) -> BufferedResponse:
     """
     want = validate_service_form(await call.body(ServiceForm), call.namespace)
     agent = Agent(call)
+    require_registration(call.reads.catalog, want)
     await call.in_turn(agent.node, want.service_id, partial(_register_service, call, agent, want))
     return _EMPTY
 

@@ -55,6 +55,7 @@ from waypost._compat.consul.registration import (
     choose_instance_id,
     put_check,
     remove_same_id,
+    require_registration,
 )
 from waypost._compat.consul.service_forms import ServiceForm, wanted_in_catalog
 from waypost._server.api.http_server.app import Response
@@ -351,6 +352,7 @@ def _prepare_service(call: Call, form: RegisterForm, service: ServiceForm) -> _N
     """Validate a service, choose its instance id, and build the commands that register it."""
     catalog = call.reads.catalog
     want = wanted_in_catalog(service, call.namespace)
+    require_registration(catalog, want)
     records = catalog.service(want.service) or {}
     instance_id = choose_instance_id(records, want.service_id, form.node, prefers_plain_id=False)
     address = form.address or call.view().nodes.address(form.node, "127.0.0.1")

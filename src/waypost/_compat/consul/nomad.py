@@ -27,7 +27,7 @@ from waypost._base.protocol.health_checks import CheckState, NodeName
 from waypost._compat.consul.call import Call
 from waypost._compat.consul.names import qualified_id, service_id_of, shown_name
 from waypost._compat.consul.precedence import may_change
-from waypost._server.catalog.access.permissions import denied
+from waypost._server.catalog.access.advice import Grant
 from waypost._server.catalog.tables.services import key_of
 from waypost._server.features.container import Features
 from waypost._server.registry.auth.principals import PRINCIPAL, identity_grants, using_principal
@@ -145,7 +145,10 @@ def with_job_permission(
     if principal is None or record is None or may_change(catalog, record) or not is_of_job(record):
         return nullcontext()
     if not is_nomad_of(node):
-        raise denied(principal.identity, f"remove Nomad's services on {node!r} (--nomad)")
+        missing = [Grant("nomad", node)]
+        if not principal.identity.grants.resolve:  # An identity cannot have only the first grant.
+            missing.append(Grant("resolve", record.instance.service))
+        raise principal.denied(f"remove Nomad's services on {node!r}", *missing)
     grants = Grants(operate=(record.instance.service,))
 
     # This runs again when a write is retried, and the grant may have been withdrawn by then.

@@ -10,12 +10,19 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from waypost._base.protocol.health_checks import CheckState
-from waypost._base.protocol.native.commands import Command, Deregister, DropCheck, PutCheck
+from waypost._base.protocol.native.commands import (
+    Command,
+    Deregister,
+    DropCheck,
+    PutCheck,
+    Register,
+)
 from waypost._compat.consul.check_forms import WantedCheck, read_status
 from waypost._compat.consul.names import is_plain_id, node_of, qualified_id, service_id_of
 from waypost._compat.consul.precedence import may_change, services_on
 from waypost._compat.consul.service_forms import WantedService
 from waypost._server.catalog.tables.services import key_of
+from waypost._server.registry.auth.principals import require
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost.model import Instance, Record
 
@@ -59,6 +66,12 @@ def choose_instance_id(
     instance = existing.instance
     is_same_service = node_of(instance) == node and service_id_of(instance) == service_id
     return service_id if is_same_service else qualified
+
+
+def require_registration(catalog: CatalogReader, want: WantedService) -> None:
+    """Refuse to register a hidden service, before a lookup advises a grant that does not help."""
+    if not catalog.shows(want.service):
+        require(Register(want.instance(want.service_id, "", "127.0.0.1")))
 
 
 def remove_same_id(catalog: CatalogReader, node: str, want: WantedService) -> list[Command]:

@@ -25,7 +25,7 @@ from urllib.parse import quote, unquote
 
 import msgspec
 
-from waypost._base.protocol.native.commands import Deregister, OperatorValues, SetHealth
+from waypost._base.protocol.native.commands import Deregister, OperatorValues, Register, SetHealth
 from waypost._base.protocol.native.wire import Resolve
 from waypost._base.protocol.overrides import is_maintenance, maintenance_why
 from waypost._compat.eureka.application_view import full_address, with_addresses
@@ -277,6 +277,7 @@ class EurekaApi(HttpApi[Route[Handler]]):
 
         instance = msgspec.structs.replace(instance_of(info), service=_service_of(request, app))
         instance = with_addresses(instance, full_address, request.namespace)
+        require(Register(instance))  # The lookup below would advise a grant that does not help.
         # Catch up with the log, so that the registration cannot undo a recent override.
         await self.reads.make_fresh(LINEARIZABLE_READ)
 

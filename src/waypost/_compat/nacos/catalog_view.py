@@ -60,7 +60,7 @@ class CatalogView:
                 services += tuple(service + AT_SITE + site for service in visible_without_site)
 
         if principal is not None and not services:
-            raise denied_lookup(principal.identity, name.plain or name.hashed)
+            raise denied_lookup(principal.identity, name.plain or name.hashed, principal.source)
 
         key = name, services
         hosts = self._host_lists.get(key)

@@ -22,7 +22,7 @@ from waypost._compat.nacos.instances import Host
 from waypost._compat.nacos.names import NacosName, read_name
 from waypost._compat.nacos.namespaces import namespace_for
 from waypost._server.api.http_server.errors import code_of
-from waypost._server.catalog.access.permissions import NEEDS_TOKEN
+from waypost._server.catalog.access.advice import HOW_TO_SEND_TOKEN
 from waypost._server.registry.auth.principals import Principal
 from waypost.errors import (
     Denied,
@@ -327,12 +327,13 @@ def message_of(error: WaypostError) -> str:
     """Return an error's message, with login instructions that apply to Nacos clients."""
     if isinstance(error, TokenExpired):
         return error.message
-    if isinstance(error, Unauthenticated) or NEEDS_TOKEN in error.message:
+    if isinstance(error, Unauthenticated):
         return (
             "The accessToken or the password is missing, invalid or expired. Log in with an "
             "identity name as the username and its token from 'waypost allow' as the password."
         )
-    return error.message
+    how_to_log_in = "Log in with NAME as the username and the token as the password."
+    return error.message.replace(HOW_TO_SEND_TOKEN, how_to_log_in)
 
 
 def failure(request: type[Message], error: WaypostError) -> bytes:

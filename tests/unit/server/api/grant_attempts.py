@@ -5,11 +5,13 @@ from typing import Any, Literal
 
 import msgspec
 
+from tests.support.advice import followed
 from tests.support.nodes import LocalServer
 from tests.support.routing import canary_rule, write_rule
 from tests.unit.server.api.tokens import act_as, enforce, token_for
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.health_checks import Check, NodeEntry
+from waypost._base.protocol.native.admin_wire import AccessRequest
 from waypost._base.protocol.native.commands import OpenLockSession, PutKey
 from waypost._server.api.http_server.app import HttpApi
 from waypost.model import Instance
@@ -77,6 +79,11 @@ class Target:
             request = OpenLockSession("", "orders", "machine", 3_600_000, "release", 0)
             self.lock = (await features.lock_sessions.open(request, ""))[1].removeprefix("/")
         await features.keys.put(PutKey("/orders/a", SECRET.encode(), acquire=f"/{self.lock}"))
+
+    async def set_grants(self, name: str, grants: Grants) -> None:
+        act_as(self.server, "ann")
+        request = AccessRequest("allow", name, grants, replaces=True, anyway=True)
+        await self.server.features.identities.handle(request)
 
     def state(self) -> list[object]:
         """Return the data that an unauthorized request must not change."""
@@ -158,8 +165,20 @@ async def violations_of(target: Target, method: str, prefix: str, attempt: Attem
             violations.append(f"{name} sees a secret: {text[:900]}")
     if attempt.kind != "open" and target.state() != before:
         violations.append("the data has changed")
-    status, text = await target.request("ann", method, url, attempt)
+
+    # The last response is that to "bob". If it advises a grant, that grant must be enough.
+    refusal = text.replace('\\"', '"') if is_refused(status, text) else ""
+    advised = followed(refusal, "bob", GRANTS["bob"])
+    is_report = url.endswith("/reports")
+    if "lacks permission" in refusal and not (advised or is_report or "--admin" in refusal):
+        violations.append(f"the refusal names no grant: {refusal}")
+    if advised is not None:
+        await target.set_grants("bob", advised)
+
+    status, text = await target.request("ann" if advised is None else "bob", method, url, attempt)
     if status >= 400 or '"status":4' in text:
-        violations.append(f"the request also fails for an admin: {status} {text[:200]}")
+        violations.append(f"the request fails with {advised or 'an admin'}: {status} {text[:200]}")
+    if advised is not None:
+        await target.set_grants("bob", GRANTS["bob"])
     await target.reset()
     return violations

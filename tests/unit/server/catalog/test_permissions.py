@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.support.advice import followed
 from tests.support.frame_kinds import REQUEST_KINDS
 from tests.unit.server.catalog.feed import Feed
 from tests.unit.server.catalog.request_grants import ANYTHING, REQUESTS
@@ -91,8 +92,9 @@ from waypost._base.protocol.native.commands import (
 )
 from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._server.catalog import apply
-from waypost._server.catalog.access.grants import may_request
-from waypost._server.catalog.access.permissions import may
+from waypost._server.catalog.access.advice import denied
+from waypost._server.catalog.access.grants import grant_for_request, may_request
+from waypost._server.catalog.access.permissions import denied_lookup, denied_write, may
 from waypost._server.catalog.access.session_ids import lock_session_id_of, session_of
 from waypost.model import Attachment, Instance
 
@@ -245,6 +247,81 @@ def test_native_request_needs_its_grant_or_an_admin(kind: int) -> None:
     for grant in GRANTS:
         is_enough = ANYTHING in enough or grant in enough
         assert may_request(identity(grant), kind, "orders") == is_enough, grant
+
+
+@pytest.mark.parametrize("namespace", ["", "qa"])
+@pytest.mark.parametrize(
+    "kind", [*get_args(Command), *get_args(Operation)], ids=lambda k: k.__name__
+)
+def test_advised_grants_permit_the_command(kind: type[Any], namespace: str) -> None:
+    command, enough = COMMANDS[kind]
+    refused = Identity("me", Grants(namespace=namespace), 1)
+    if ANYTHING in enough:
+        return
+
+    message = denied_write(refused, [command], "").message
+    grants = followed(message, "me", refused.grants)
+
+    if grants is None:
+        assert not enough
+        assert "--admin" in message or "belongs to another identity" in message
+    else:
+        assert may(Identity("me", grants, 1), command), message
+        assert not grants.admin
+        assert "*" not in message or all("*" in grant for grant in enough)
+
+
+@pytest.mark.parametrize("namespace", ["", "qa"])
+@pytest.mark.parametrize("kind", REQUEST_KINDS)
+def test_advised_grants_permit_the_request(kind: int, namespace: str) -> None:
+    refused = Identity("me", Grants(namespace=namespace), 1)
+    if ANYTHING in REQUESTS[kind]:
+        return
+
+    message = denied(refused, "ask", [grant_for_request(kind, "orders")]).message
+    grants = followed(message, "me", refused.grants)
+
+    if grants is None:
+        assert not may_request(Identity("me", Grants(viewer=True), 1), kind)
+        assert "--admin" in message
+    else:
+        assert may_request(Identity("me", grants, 1), kind, "orders"), message
+
+
+@pytest.mark.parametrize("name", ["me", ANYONE])
+def test_advice_covers_a_whole_write_and_nothing_else(name: str) -> None:
+    instance = Instance("pay", "p-1", "10.0.0.1", 80, meta={"eureka.vipAddress": "pay,till"})
+    commands: list[Any] = [
+        Register(instance, session_of(name, "s")),
+        PutKey("/ci/a", b"", acquire="/" + lock_session_id_of(name, bytes(10))),
+    ]
+
+    message = denied_write(identity(name=name), commands, "").message
+
+    assert "mistyped" in message
+    assert followed(message, name, Grants()) == Grants(register=("pay", "till"), keys=("ci/a",))
+
+
+@pytest.mark.parametrize(
+    "name", ["*", "a*", "*/a", "a,b", "--admin", "$(id)", "a' --admin '", "a\n"]
+)
+def test_name_from_a_client_never_becomes_a_pattern_or_code(name: str) -> None:
+    lookup = denied_lookup(identity(), name, "").message
+    write = denied_write(identity(), [PutKey(f"/{name}", b"")], "").message
+
+    assert followed(lookup, "me", Grants()) == Grants(resolve=("service",))
+    assert followed(write, "me", Grants()) == Grants(keys=("PREFIX",))
+
+
+def test_advice_names_the_place_that_defines_the_identity() -> None:
+    in_qa = Identity("me", Grants(namespace="qa"), 1)
+    workload = identity(name="web@prod")
+
+    assert """'shop' would undo that, so also add calls = ["pay"]""" in str(
+        denied_lookup(in_qa, "qa/pay", "shop")
+    )
+    assert "'--replace --resolve pay'" in denied_lookup(workload, "pay", "").message
+    assert "waypost allow" not in denied_lookup(workload, "pay", "").message
 
 
 def test_watching_all_services_requires_a_wildcard_grant() -> None:

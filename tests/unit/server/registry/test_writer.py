@@ -17,7 +17,7 @@ from waypost._base.protocol.native.commands import (
     Register,
     RevokeIdentity,
 )
-from waypost._server.catalog.access.permissions import OperationDenied
+from waypost._server.catalog.access.advice import OperationDenied
 from waypost._server.registry.auth.limits import Limits
 from waypost._server.registry.auth.principals import OperatorPrincipal, Principal, using_principal
 from waypost._server.registry.writes.errors import unwrap

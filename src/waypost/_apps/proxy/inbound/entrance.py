@@ -266,6 +266,7 @@ class Entrance:
             case _:
                 fix = how_to_grant(name, service)
                 why = f"The identity {name!r} may not call {service!r}. To allow that, {fix}."
+                why += " If a services.toml declares the caller, add the service to its calls too."
 
         self.warn(f"deny {name}", f"Refused a connection from {peer.address}. {why}")
         self.log_access(peer, "refused")

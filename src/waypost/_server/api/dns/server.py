@@ -5,6 +5,7 @@ import errno
 import logging
 import socket
 import time
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from waypost._base.net.ip import is_loopback
@@ -51,6 +52,12 @@ class _Refusal(NamedTuple):
     address: str
     is_remote: bool
     at_ns: int
+
+
+def _command_to_allow(node: Node, services: Iterable[str]) -> str:
+    exists = DNS in node.catalog.identities.by_name
+    command = f"waypost allow {DNS} --add" if exists else f"waypost allow {DNS}"
+    return command + "".join(f" --resolve {command_argument(name)}" for name in services)
 
 
 class RefusedQueries:
@@ -103,15 +110,13 @@ class RefusedQueries:
         if not refusals:
             return []
 
-        exists = DNS in catalog.identities.by_name
-        command = f"waypost allow {DNS} --add" if exists else f"waypost allow {DNS}"
-        command += "".join(f" --resolve {command_argument(name)}" for name in refusals)
+        command = _command_to_allow(self._node, refusals)
         queries = ", ".join(f"{name} from {each.address}" for name, each in refusals.items())
         message = (
             f"This node has refused DNS queries for {queries}. If everyone who can reach its DNS "
             f"port may look up these services, allow that with '{command}'."
         )
-        if not exists:
+        if DNS not in catalog.identities.by_name:
             message += " Also name the services that the machines of nodes and agents look up."
         return [NodeProblem("DnsRefused", "warning", message, command=command, scope="clients")]
 
@@ -180,9 +185,10 @@ class DnsServer:
         name = next(filter(self._registry.node.catalog.service, services), None)
         if name and self._refusals.admit(DNS, time.monotonic(), name):
             log.info(
-                "Refused a DNS query for %r. If every DNS client may know this service, give "
-                "the identity 'dns' the grant '--resolve NAME' with 'waypost allow'.",
+                "Refused a DNS query for %r. If every DNS client may know this service, allow "
+                "that with '%s'.",
                 name,
+                _command_to_allow(self._registry.node, [name]),
             )
 
     async def start(self) -> tuple[str, int]:

@@ -12,7 +12,7 @@ from typing import Final
 
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.frames import Frame, encode_frame
-from waypost._server.catalog.access.permissions import OperationDenied
+from waypost._server.catalog.access.advice import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import IdentityExpired
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls

@@ -633,4 +633,4 @@ def _sees_own_namespace(principal: Principal | None) -> bool:
 def _require_watching(reads: ReadView, principal: Principal | None, name: str) -> None:
     """Raise ``Denied`` if the principal is not allowed to watch the named service."""
     if principal is not None and not reads.across_sites().catalog.shows(name):
-        raise denied_lookup(principal.identity, name)
+        raise denied_lookup(principal.identity, name, principal.source)

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from waypost._base.protocol.json_views import instance_view
+from waypost._base.protocol.native.commands import PutCheck
 from waypost._base.protocol.native.programs import not_a_service
 from waypost._base.protocol.native.provider_wire import Drained
 from waypost._base.protocol.native.wire import Consistency, Resolve
@@ -43,7 +44,7 @@ from waypost._server.api.rest.errors import NotReady, problem_of
 from waypost._server.api.rest.metrics import CONTENT_TYPE, exposition
 from waypost._server.api.rest.streams import BackupStream, EventStream
 from waypost._server.catalog.rows import Row, unpack
-from waypost._server.registry.auth.principals import PRINCIPAL
+from waypost._server.registry.auth.principals import PRINCIPAL, require
 from waypost._server.registry.metrics import metric
 from waypost._server.registry.namespaces import full_name, is_listed
 from waypost._server.registry.operations.registrations import validate_incarnation
@@ -436,6 +437,8 @@ async def put_check(call: Call, body: CheckBody) -> Response:
     """Add or replace a health check on an instance. The operation is idempotent."""
     _validate_incarnation(call)
     (check,) = call.features.checks.checks_from(call.sender, (body.check(call.check),))
+    # Authorize the write first, because the lookup would advise a grant that does not help.
+    require(PutCheck(call.service, call.id, "", check))
     known = call.reads.catalog.checks.own((call.service, call.id))
     exists = any(state.check.id == check.id for state in known)
     status = "" if exists else body.status  # Only a new check takes the initial status.

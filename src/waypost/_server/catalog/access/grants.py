@@ -19,12 +19,13 @@ An empty service name stands for all services. An admin may do everything, but t
 take ``Grants`` instead of an ``Identity`` leave that test to their callers.
 
 ``may_request`` looks up a request's rule in ``REQUEST_RULES``. A rule receives the grants, and the
-name of the service or the machine that the request is about. ``permissions`` authorizes the
-commands inside a write request.
+name of the service or the machine that the request is about. It also names the smallest grant that
+satisfies it. ``permissions`` authorizes the commands inside a write request.
 """
 
 from collections.abc import Callable
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from waypost._base.protocol.access.identities import (
     Grants,
@@ -34,8 +35,8 @@ from waypost._base.protocol.access.identities import (
     covers_service,
     may_register,
 )
-from waypost._base.protocol.health_checks import NodeName
 from waypost._base.protocol.native import wire
+from waypost._server.catalog.access.advice import ADMIN, VIEWER, VIEWER_OF_ALL, Grant, service_grant
 from waypost.model import ServiceName, namespace_of
 
 
@@ -99,77 +100,86 @@ def may_request(identity: Identity, kind: int, service: ServiceName = "") -> boo
     if identity.grants.admin:
         return True
     rule = REQUEST_RULES.get(kind)
-    return rule is not None and rule(identity.grants, service)
+    return rule is not None and rule.allows(identity.grants, service)
 
 
-def _always(_: Grants, __: ServiceName) -> bool:
-    return True
+def grant_for_request(kind: int, service: ServiceName = "") -> Grant:
+    """Return the smallest grant that permits a request."""
+    rule = REQUEST_RULES.get(kind)
+    return ADMIN if rule is None else rule.grant(service)
 
 
-def _is_viewer(grants: Grants, _: ServiceName) -> bool:
-    return grants.viewer
+class RequestRule(NamedTuple):
+    allows: Callable[[Grants, str], bool]
+    grant: Callable[[str], Grant]  # A function that returns the grant to advise for a name.
 
 
-def _views_everything(grants: Grants, _: ServiceName) -> bool:
-    return may_view(grants, "")
-
-
-def _may_run_agent(grants: Grants, node: NodeName) -> bool:
-    return covers(grants.agent, node)
-
+_ALWAYS: Final = RequestRule(lambda _grants, _name: True, lambda _: ADMIN)
+_SEE: Final = RequestRule(may_see, partial(service_grant, "resolve"))
+_REPORT: Final = RequestRule(may_report_calls, partial(service_grant, "resolve"))
+_REGISTER: Final = RequestRule(may_register, partial(service_grant, "register"))
+_CHANGE: Final = RequestRule(
+    may_change, lambda name: _REGISTER.grant(name)._replace(or_operate=True)
+)
+_AGENT: Final = RequestRule(
+    lambda grants, node: covers(grants.agent, node), partial(Grant, "agent")
+)
+_VIEW_ALL: Final = RequestRule(lambda grants, _: may_view(grants, ""), lambda _: VIEWER_OF_ALL)
 
 # The authorization rule for each kind of request. Requests without a rule, such as BACKUP, require
 # an admin.
-REQUEST_RULES: Final[dict[int, Callable[[Grants, ServiceName], bool]]] = {
+REQUEST_RULES: Final[dict[int, RequestRule]] = {
     # These requests are always allowed, because each command in them is authorized separately.
-    wire.WRITE: _always,
-    wire.ROLLOUT: _always,
-    wire.CONFIGURE: _always,
-    wire.PROTECTION: _always,
-    wire.LOCK: _always,
-    wire.READ_KEYS: _always,
-    wire.WRITE_KEYS: _always,
-    wire.WATCH_KEYS: _always,
-    wire.ATTACH: _always,
-    wire.DETACH: _always,
+    wire.WRITE: _ALWAYS,
+    wire.ROLLOUT: _ALWAYS,
+    wire.CONFIGURE: _ALWAYS,
+    wire.PROTECTION: _ALWAYS,
+    wire.LOCK: _ALWAYS,
+    wire.READ_KEYS: _ALWAYS,
+    wire.WRITE_KEYS: _ALWAYS,
+    wire.WATCH_KEYS: _ALWAYS,
+    wire.ATTACH: _ALWAYS,
+    wire.DETACH: _ALWAYS,
     # These requests need no grant, because they only concern the connection and its open watches.
-    wire.HELLO: _always,
-    wire.LOGIN: _always,
-    wire.STANDING: _always,
-    wire.UNWATCH: _always,
-    wire.SEEN: _always,
-    wire.CHOICE: _always,
-    wire.PING: _always,
-    wire.PONG: _always,
-    wire.STATUS: _always,
-    wire.CERTIFICATE: _always,
-    wire.SIGN: _always,
+    wire.HELLO: _ALWAYS,
+    wire.LOGIN: _ALWAYS,
+    wire.STANDING: _ALWAYS,
+    wire.UNWATCH: _ALWAYS,
+    wire.SEEN: _ALWAYS,
+    wire.CHOICE: _ALWAYS,
+    wire.PING: _ALWAYS,
+    wire.PONG: _ALWAYS,
+    wire.STATUS: _ALWAYS,
+    wire.CERTIFICATE: _ALWAYS,
+    wire.SIGN: _ALWAYS,
     # These requests are always allowed, because the responses include only the services that the
     # identity may see.
-    wire.LIST: _always,
-    wire.INSPECT: _always,
-    wire.RESOLVE: may_see,
-    wire.WATCH: may_see,
-    wire.READY: may_see,
-    wire.TRAFFIC: may_report_calls,
-    wire.ATTEMPTS: may_report_calls,
+    wire.LIST: _ALWAYS,
+    wire.INSPECT: _ALWAYS,
+    wire.RESOLVE: _SEE,
+    wire.WATCH: _SEE,
+    wire.READY: _SEE,
+    wire.TRAFFIC: _REPORT,
+    wire.ATTEMPTS: _REPORT,
     # ``lookups`` does not cover checks, because their targets and output may hold passwords.
-    wire.CHECKS: may_see_checks,
-    wire.DRAIN: may_change,
-    wire.VERIFY: may_change,
-    wire.LOAD: may_change,
-    wire.ADMISSION: may_register,
+    wire.CHECKS: RequestRule(may_see_checks, _CHANGE.grant),
+    wire.DRAIN: _CHANGE,
+    wire.VERIFY: _CHANGE,
+    wire.LOAD: _CHANGE,
+    wire.ADMISSION: _REGISTER,
     # These requests name an agent's machine instead of a service.
-    wire.AGENT_REPORT: _may_run_agent,
-    wire.AGENT_RESULTS: _may_run_agent,
-    wire.AGENT_ENTRIES: _may_run_agent,
-    wire.AGENT_ACCOUNT: _may_run_agent,
-    wire.AGENT_DNS: _may_run_agent,
-    wire.AGENT_TUNNEL: _may_run_agent,
+    wire.AGENT_REPORT: _AGENT,
+    wire.AGENT_RESULTS: _AGENT,
+    wire.AGENT_ENTRIES: _AGENT,
+    wire.AGENT_ACCOUNT: _AGENT,
+    wire.AGENT_DNS: _AGENT,
+    wire.AGENT_TUNNEL: _AGENT,
     # A viewer with a namespace gets only that part of the audit log.
-    wire.AUDIT: _is_viewer,
-    wire.ACCESS_LOG: _views_everything,
+    wire.AUDIT: RequestRule(lambda grants, _: grants.viewer, lambda _: VIEWER),
+    wire.ACCESS_LOG: _VIEW_ALL,
     # The operations of these requests that change something also check for an admin.
-    wire.CLUSTER: _views_everything,
-    wire.ACCESS: lambda grants, _: grants.viewer or bool(grants.deploy),
+    wire.CLUSTER: _VIEW_ALL,
+    wire.ACCESS: RequestRule(
+        lambda grants, _: grants.viewer or bool(grants.deploy), lambda _: VIEWER
+    ),
 }

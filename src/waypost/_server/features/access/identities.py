@@ -51,8 +51,8 @@ from waypost._base.protocol.native.commands import (
     Secure,
     SetAccess,
 )
+from waypost._server.catalog.access.advice import ADMIN, VIEWER, Grant
 from waypost._server.catalog.access.grants import viewed_namespace
-from waypost._server.catalog.access.permissions import denied
 from waypost._server.catalog.tables.ownership import LOCK_SESSION
 from waypost._server.features.access.audit_excerpt import excerpt
 from waypost._server.features.access.in_use import InUseCheck, Loss
@@ -61,6 +61,8 @@ from waypost._server.registry.audit.trail import time_text
 from waypost._server.registry.auth.principals import (
     PRINCIPAL,
     OperatorPrincipal,
+    Principal,
+    denied_to,
     effective_identity,
     identity_grants,
     visible_identities,
@@ -90,6 +92,18 @@ def _require_operator(what: str) -> None:
             f"A token is not sufficient to {what}. Use --secret-file FILE, or --data-dir DIR on a "
             "node's machine."
         )
+
+
+def denied_access(principal: Principal | None, request: AccessRequest) -> Denied:
+    """Build the error for a request that the principal's grants do not cover."""
+    name = request.name
+    if request.operation in ("obtain", "check-token"):
+        what = f"obtain a token of {shortened(name, 80)!r}"
+        return denied_to(principal, what, Grant("deploy", name))
+    # The commands that change an identity first read it by name, and --viewer would not help them.
+    if request.operation == "list" and not name:
+        return denied_to(principal, "list the identities", VIEWER)
+    return denied_to(principal, "manage identities and authentication", ADMIN)
 
 
 def _revokes_built_in(request: AccessRequest) -> bool:
@@ -187,24 +201,23 @@ class IdentityOperations:
         if request.operation in ("obtain", "check-token"):
             return await self._handle_for_holder(request)
 
-        is_read = request.operation == "list"
-        self._require_admin(or_viewer=is_read)
+        self._require_role(request)
         await self._catch_up()
-        self._require_admin(or_viewer=is_read)  # The first check may have used stale data.
+        self._require_role(request)  # The first check may have used stale data.
 
         result = await self._perform(request)
         return self._state_after(request, result)
 
     async def listing(self) -> _Listing:
         """List the identities for display. Unlike ``handle``, this works without a quorum."""
-        self._require_admin(or_viewer=True)
+        self._require_viewer()
         is_current = False
         if not self._node.freshness.is_cut_off():
             with contextlib.suppress(TimeoutError, Unavailable):
                 async with asyncio.timeout(_CATCH_UP_S):
                     await self._catch_up()
                     is_current = True
-        self._require_admin(or_viewer=True)  # The first check may have used stale data.
+        self._require_viewer()  # The first check may have used stale data.
 
         views = self._state_after(AccessRequest("list"), _Result()).identities
         return _Listing([(view, self._tokens_of(view.name)) for view in views], is_current)
@@ -321,12 +334,11 @@ class IdentityOperations:
         grants = identity_grants(principal)
         is_deployer = bool(grants.deploy) and not grants.admin
         if principal is not None and is_deployer:
-            name = request.name
-            if name not in grants.deploy:
-                raise denied(principal.identity, f"obtain a token of {name!r}", f"--deploy {name}")
+            if request.name not in grants.deploy:
+                raise denied_access(principal, request)
             return principal.identity.name
 
-        self._require_admin(or_viewer=False)
+        self._require_role(request)
         return request.holder
 
     def _addresses(self) -> tuple[str, ...]:
@@ -343,7 +355,7 @@ class IdentityOperations:
         If ``of_this_node`` is true, return the lines of this node's access log instead, which are
         always oldest first.
         """
-        self._require_admin(or_viewer=True)
+        self._require_viewer()
         trail = self._node.audit_trail
         if trail is None:
             raise Rejected(
@@ -499,19 +511,21 @@ class IdentityOperations:
         )
         return _Result(outcome, ended=ended)
 
-    def _require_admin(self, *, or_viewer: bool) -> None:
-        """Raise ``Denied`` without the role, unless the registry is open and has no admin yet."""
-        principal = PRINCIPAL.get()
+    def _require_role(self, request: AccessRequest) -> None:
+        if not self._is_admin(or_viewer=request.operation == "list"):
+            raise denied_access(PRINCIPAL.get(), request)
+
+    def _require_viewer(self) -> None:
+        if not self._is_admin(or_viewer=True):
+            raise denied_to(PRINCIPAL.get(), "see the identities and the audit log", VIEWER)
+
+    def _is_admin(self, *, or_viewer: bool) -> bool:
+        """Return True for a principal with the role, or an open registry without an admin."""
         catalog = self._node.catalog
-        grants = identity_grants(principal)
+        grants = identity_grants(PRINCIPAL.get())
         if grants.admin or (or_viewer and grants.viewer):
-            return
-        if catalog.identities.has_admin or catalog.mode != "open":
-            raise Denied(
-                "Only an admin may change identities, and only an admin or a viewer may see them "
-                "and the audit log. Use an admin token, --secret-file FILE, or --data-dir DIR on "
-                "a node's machine."
-            )
+            return True
+        return catalog.mode == "open" and not catalog.identities.has_admin
 
     def _view(self, identity: Identity) -> IdentityView:
         remaining_ms = ends_in_ms(self._node, identity)

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from waypost._base.protocol.access.credentials import WITHOUT_TOKEN
-from waypost._base.protocol.access.identities import Grants
+from waypost._base.protocol.access.identities import Grants, Identity
 from waypost._base.protocol.native.commands import Apply, Refused
 from waypost._base.protocol.native.configuration import (
     ConfigurationRequest,
@@ -28,6 +28,7 @@ from waypost._base.protocol.native.declarations import (
     key_text,
 )
 from waypost._server.catalog.access.grants import viewed_namespace
+from waypost._server.catalog.access.permissions import may_declare, missing_grants
 from waypost._server.catalog.configuration.declarations import (
     Applier,
     applier_of,
@@ -49,7 +50,12 @@ from waypost._server.features.apply.warnings import (
 )
 from waypost._server.features.mtls.protection import ServiceProtection
 from waypost._server.features.mtls.service_certificates import require_secured
-from waypost._server.registry.auth.principals import PRINCIPAL, origin_of, visible_identities
+from waypost._server.registry.auth.principals import (
+    PRINCIPAL,
+    denied_to,
+    origin_of,
+    visible_identities,
+)
 from waypost._server.registry.operations.node_registry import NodeRegistry
 from waypost._server.registry.writes.errors import error_of, unwrap
 from waypost._server.runtime.chunking import cooperatively
@@ -192,6 +198,7 @@ class ApplyOperations:
     async def _plan(self, configuration: Apply, applier: Applier) -> _Plan:
         """Compare a configuration with the catalog, without changing anything."""
         command = await self._build_command(configuration, applier)
+        _require_grants(command, applier)
         changes = plan(self._node.catalog, command, applier)
         if isinstance(changes, Refused):
             raise error_of(changes)
@@ -345,6 +352,18 @@ def _require_variables(service: DeclaredService) -> None:
                 "earlier value. Set it to the webhook's URL.",
                 field=f"{field}_env",
             )
+
+
+def _require_grants(command: Apply, applier: Applier) -> None:
+    """Raise ``Denied`` for the first entry that the applier may not declare.
+
+    The advice covers all entries, so that one command of an admin is enough.
+    """
+    for key in command.entries():
+        if not may_declare(applier.grants, key):
+            missing = missing_grants(Identity(applier.identity, applier.grants, 0), command)
+            with _naming_entry(key):
+                raise denied_to(PRINCIPAL.get(), "add or change this entry", *missing)
 
 
 @contextmanager

@@ -322,7 +322,7 @@ def require_read(principal: Principal | None, read: ReadKey) -> None:
     """Raise ``Denied`` unless a principal may read a key, or every key under a prefix."""
     if principal is not None and principal.is_limited:
         if not may(principal.identity, read):
-            raise denied_read(principal.identity, read)
+            raise denied_read(principal.identity, read, principal.source)
         if read.is_prefix:
             principal.needs.add(READ_KEYS, read.key)
 

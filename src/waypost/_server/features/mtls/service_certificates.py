@@ -19,8 +19,8 @@ from waypost._base.protocol.access.holder_certificates import holder_key, holder
 from waypost._base.protocol.access.identities import Grants, Identity, may_register
 from waypost._base.protocol.access.mutual_tls import Signed, SignRequest
 from waypost._base.protocol.versions import V2
-from waypost._server.catalog.access.permissions import denied
-from waypost._server.registry.auth.principals import PRINCIPAL, Principal
+from waypost._server.catalog.access.advice import Grant
+from waypost._server.registry.auth.principals import PRINCIPAL, Principal, denied_to
 from waypost._server.registry.node import Node
 from waypost.errors import Rejected, Unavailable
 from waypost.model import validate_service
@@ -74,7 +74,7 @@ async def sign(node: Node, request: SignRequest) -> Signed:
 
     identity = Identity(ANYONE, Grants(), generation=0) if principal is None else principal.identity
     if service and not (identity.grants.admin or may_register(identity.grants, service)):
-        raise denied(identity, f"serve {service!r}")
+        raise denied_to(principal, f"serve {service!r}", Grant("register", service))
 
     signer = keys.present.services_key
     name, stamp = name_and_stamp(node, principal)

@@ -52,7 +52,9 @@ class FilteredView(ReadView):
     def __init__(self, whole: ReadView, principal: Principal) -> None:
         self._whole = whole
         self._principal = principal
-        self._catalog = FilteredCatalog(whole, principal.identity, principal.needs)
+        self._catalog = FilteredCatalog(
+            whole, principal.identity, principal.needs, principal.source
+        )
         # The filtered views of other sites for the same principal, by their unfiltered view.
         self._siblings: dict[ReadView, FilteredView] = {}
 
@@ -63,7 +65,7 @@ class FilteredView(ReadView):
         # The principal has a new identity object after its grants have changed.
         if self._catalog.identity is not self._principal.identity:
             self._catalog = FilteredCatalog(
-                self._whole, self._principal.identity, self._principal.needs
+                self._whole, self._principal.identity, self._principal.needs, self._principal.source
             )
         return self._catalog
 

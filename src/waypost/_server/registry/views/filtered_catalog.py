@@ -217,7 +217,8 @@ def readable_chunks(
 
 
 class FilteredKeys:
-    def __init__(self, whole: KeyReader, identity: Identity, needs: Needs) -> None:
+    def __init__(self, whole: KeyReader, identity: Identity, needs: Needs, source: str) -> None:
+        self._source = source
         self._needs = needs
         self._whole = whole
         self._identity = identity
@@ -225,7 +226,7 @@ class FilteredKeys:
 
     def find(self, key: str) -> Pair | None:
         if not may(self._identity, ReadKey(key)):
-            raise denied_read(self._identity, ReadKey(key))
+            raise denied_read(self._identity, ReadKey(key), self._source)
         self._needs.add(READ_KEY, key)
         return self._whole.find(key)
 
@@ -285,8 +286,11 @@ class FilteredCatalog:
     not keep an old catalog in memory after a snapshot has replaced it.
     """
 
-    def __init__(self, view: ReadView, identity: Identity, needs: Needs | None = None) -> None:
+    def __init__(
+        self, view: ReadView, identity: Identity, needs: Needs | None = None, source: str = ""
+    ) -> None:
         self._view = view
+        self._source = source  # The configuration that declares the identity, for refusals.
         self._needs = needs or Needs()
         self.identity = identity
         self.spans_sites = view.catalog.spans_sites
@@ -328,7 +332,7 @@ class FilteredCatalog:
 
     @property
     def keys(self) -> FilteredKeys:
-        return FilteredKeys(self._whole.keys, self.identity, self._needs)
+        return FilteredKeys(self._whole.keys, self.identity, self._needs, self._source)
 
     @property
     def lock_sessions(self) -> FilteredLockSessions:
@@ -416,7 +420,7 @@ class FilteredCatalog:
 
     def require(self, name: ServiceName) -> None:
         if not (self._shows_all or name == self._last_shown or self.allows(name)):
-            raise denied_lookup(self.identity, name)
+            raise denied_lookup(self.identity, name, self._source)
         if name not in self._needs.resolved:
             self._needs.add(RESOLVE, name)
 

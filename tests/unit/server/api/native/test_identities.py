@@ -260,7 +260,7 @@ async def test_only_the_first_admin_is_created_without_a_token(native: NativeHar
     await anonymous.allow("ann", Grants(admin=True))
 
     for operation in ("allow", "list", "revoke", "enforce"):
-        with pytest.raises(Denied, match="Only an admin"):
+        with pytest.raises(Denied, match="requires a token"):
             await anonymous.request(operation, "eve", grants=Grants(admin=True))  # type: ignore[arg-type]
 
     await anonymous.peer.register("orders", "o-1")
