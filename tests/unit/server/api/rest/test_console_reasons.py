@@ -4,6 +4,7 @@ from importlib import resources
 
 from waypost._base.protocol.json_views import SILENCE_TEXTS
 from waypost._base.protocol.overrides import WHY_OPERATOR
+from waypost._base.protocol.problems import KINDS
 from waypost._client.provider.registration import WHY_DRAINING
 from waypost._server.catalog.configuration.applications import WHY_DEPARTED
 from waypost._server.catalog.eviction import TABLE
@@ -17,3 +18,4 @@ def test_fixed_reasons_have_a_translation() -> None:
     reasons = WHY_OPERATOR, WHY_DRAINING, WHY_DEPARTED, WHY_LEASE_EXPIRED, *SILENCE_TEXTS.values()
 
     assert [each for each in (*reasons, *evictions) if f'["{each}", "' not in script] == []
+    assert [kind for kind in KINDS if f'  {kind}: "' not in script] == []

@@ -3,6 +3,7 @@
 import { amendPlace, link, place, refresh } from "./api.js";
 import { focusKeeper, h, update } from "./dom.js";
 import { hasSuccesses, trafficTone } from "./figures.js";
+import { problemText, withReason } from "./reasons.js";
 import { stateWord, t, timeText, withOriginal } from "./words.js";
 
 export const PAGE_SIZE = 50;
@@ -25,7 +26,7 @@ export function reasonOf({ silence, heard_ms, why, weight }) {
     silence && t(`${cause}, no contact since ${timeText(heard_ms)}`, `${cause}，自 ${timeText(heard_ms)} 起失联`),
     weight === 0 && t("gets no calls, because its weight is 0", "权重为 0，因此不接收调用"),
   ];
-  return withOriginal(own.filter(Boolean).join(t("; ", "；")), why, "; ");
+  return withReason(own.filter(Boolean).join(t("; ", "；")), why);
 }
 // Starting and draining instances are part of a normal deployment, so they are no reason for a warning.
 export function toneOf({ state, cause, pickable, by_health: counts, traffic }) {
@@ -180,7 +181,7 @@ export function problemList(problems, status) {
     h(
       `p.verdict.${severity === "warning" ? "warn" : "bad"}`,
       { "data-kind": kind },
-      message,
+      problemText({ kind, service, message }),
       " ",
       service
         ? service !== place().service && h("a", { href: link("service", { service }) }, t(`Open ${service}`, `查看 ${service}`))

@@ -51,7 +51,7 @@ const PATTERNS = [
 ];
 
 /** Returns the Chinese text of a reason, or "", and the part of the reason that has none. */
-export function translated(reason) {
+export function translated(reason = "") {
   if (!isChinese()) return ["", reason];
   if (PHRASES.has(reason)) return [PHRASES.get(reason), ""];
   for (const [pattern, translate] of PATTERNS) {
@@ -68,3 +68,56 @@ function after(own, reason) {
 
 /** Joins the console's own text, which may be empty, and a reason. */
 export const withReason = (own, reason) => withOriginal(...after(own, reason), "; ");
+
+// The kinds in problems.py.
+const PROBLEMS = {
+  NoQuorum: "没有多数派",
+  MemberDown: "有成员没有响应",
+  MemberBehind: "有成员的数据落后",
+  FrequentElections: "选举过于频繁",
+  ClockSkew: "节点时钟不一致",
+  SlowDisk: "磁盘缓慢",
+  DiskLow: "磁盘空间不足",
+  DiskFull: "磁盘已满",
+  SnapshotFailing: "无法保存快照",
+  AuditLogFailing: "无法写入审计日志",
+  EtcdFailing: "etcd 出现问题",
+  FewFilesLeft: "文件描述符即将用尽",
+  ChecksBehind: "健康检查未能按时运行",
+  ComponentDown: "有组件出现故障",
+  ServiceDown: "服务不可用",
+  ServiceDegraded: "服务部分可用",
+  CallsFailing: "调用失败",
+  AddressTaken: "实例的地址被占用",
+  WorkerDown: "后台进程不可用",
+  WorkerDegraded: "后台进程部分可用",
+  JobFailed: "任务失败",
+  JobOverdue: "任务逾期未结束",
+  JobMissed: "任务未按时启动",
+  ReplicaMissing: "有副本缺失",
+  ReplicaUnrecorded: "有未记录的副本",
+  ProgramStopped: "有程序已停止",
+  MountLost: "挂载丢失",
+  RolloutRolledBack: "发布已回滚或中止",
+  RolloutPaused: "发布已暂停",
+  RolloutStuck: "发布没有进展",
+  InstancesUnused: "有实例未被使用",
+  LeasesExpiring: "大量租约过期",
+  AgentDown: "有代理失联",
+  BackupOverdue: "备份逾期",
+  NotificationsFailing: "通知发送失败",
+  CredentialEnding: "凭据即将或已经过期",
+  InsecureAccess: "存在不安全的访问",
+  DnsRefused: "DNS 查询被拒绝",
+  MtlsUnconfirmed: "双向 TLS 尚未确认",
+  MtlsNotEnforced: "双向 TLS 未强制执行",
+  LoginFailing: "登录失败",
+  SiteLinkDown: "站点链路中断",
+  UpgradeUnfinished: "升级尚未完成",
+};
+
+/** Returns a problem's message. In Chinese, its kind comes first, because only the message has the details. */
+export function problemText({ kind, service, message }) {
+  const headline = isChinese() && PROBLEMS[kind];
+  return withOriginal(headline && (service ? `${headline}：${service}` : headline), message);
+}
