@@ -83,7 +83,7 @@ def test_no_command_quotes_a_misplaced_token(
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", refuse)
-    commands = ["resolve orders", "status --json", "allow web", "whoami", "key get a"]
+    commands = ["resolve orders", "status --json", "allow web", "whoami", "key get a", "doctor"]
     for number, (text, secret) in enumerate(malformed(kind, 30)):
         if "127.0.0.1:8300" in errors_of(text) or "localhost:8300" in errors_of(text):
             continue  # A real registry may listen there.

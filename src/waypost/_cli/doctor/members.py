@@ -19,7 +19,7 @@ from waypost._base.net.silence import silence_timeout
 from waypost._base.net.tls import verifying_context
 from waypost._base.protocol.access.addresses import Address, parse_addresses
 from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
-from waypost._base.protocol.access.credentials import WARN_OF_END_MS
+from waypost._base.protocol.access.credentials import WARN_OF_END_MS, quotable
 from waypost._base.protocol.durations import format_time_left
 from waypost._base.protocol.native import admin_wire, wire
 from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterState
@@ -138,8 +138,9 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         return Seen(name, str(address), unready_reason="Authentication failed.", security=(token,))
     except WaypostError as error:
         if registry is not None and address in registry.addresses:
-            add_advice(error, registry.advice)
-        return Seen(name, str(address), unready_reason=error.message)
+            add_advice(error, registry.origin)
+        # The address may be a misplaced token.
+        return Seen(quotable(name), quotable(str(address)), unready_reason=error.message)
 
     try:
         began = time.perf_counter()

@@ -12,8 +12,8 @@ from waypost._base.protocol.access.credentials import (
     HEX_DIGITS_MIN,
     INVITE_PREFIX,
     SECRET_BYTES,
+    fault_of_secret,
     is_complete,
-    is_random,
     secret_text,
     without_misplaced_secret,
 )
@@ -92,9 +92,9 @@ def _validate(secret: str) -> None:
                 "The cluster secret is incomplete or contains a typo. Copy it again.",
                 field="secret",
             )
-    elif not is_random(secret):
+    elif fault := fault_of_secret(secret):
         raise Invalid(
-            "The cluster secret is too easy to guess. Use the output of 'waypost cluster "
+            f"The cluster secret {fault}. Use the output of 'waypost cluster "
             f"secret', or at least {HEX_DIGITS_MIN} random hexadecimal digits.",
             field="secret",
         )

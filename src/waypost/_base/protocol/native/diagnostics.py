@@ -379,6 +379,8 @@ class ServiceHealth(msgspec.Struct, frozen=True, gc=False):
     """The number of usable instances of rejected versions. They do not count toward the minimum."""
     zero_weight: int = 0
     """The number of instances that get no calls because their weight is 0."""
+    is_paused: bool = False
+    """Whether the service is deployed with ``replicas = 0``."""
 
     @property
     def is_below_minimum(self) -> bool:

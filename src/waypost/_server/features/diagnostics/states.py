@@ -253,7 +253,9 @@ class ServiceStates:
 
     def _with_settings(self, name: ServiceName, health: ServiceHealth) -> ServiceHealth:
         """Add a service's declared minimum and its unmeasured versions."""
-        health = replace(health, min_instances=self._minimum_of(name))
+        minimum = self._minimum_of(name)
+        paused = minimum == 0 and is_paused(self._node.catalog, "services", name)
+        health = replace(health, min_instances=minimum, is_paused=paused)
 
         rule = self._node.catalog.routing(name)
         if rule is not None and rule.unmeasured:

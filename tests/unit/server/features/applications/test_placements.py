@@ -463,4 +463,5 @@ async def test_paused_programs_are_no_problem_despite_their_minimum(server: Loca
     assert [(row.state, row.is_paused) for row in await placements(server)] == [("done", True)] * 3
     programs = (await server.features.applications.programs()).programs
     assert [(each.state, each.label) for each in programs] == [("absent", "paused")] * 2
+    assert [each.is_paused for each in await server.features.diagnostics.states()] == [True]
     assert await kinds_with(1, deploy=3) >= faults

@@ -25,7 +25,7 @@ import { translated } from "./reasons.js";
 import { sitesCard } from "./site.js";
 import { phaseOf, splitText } from "./split.js";
 import { routeCard } from "./traffic.js";
-import { isChinese, t, withOriginal } from "./words.js";
+import { isChinese, stateWord, t, withOriginal } from "./words.js";
 
 export const title = () => t("Overview", "概览");
 
@@ -204,6 +204,7 @@ function failureText({ why, output }, health) {
 
 function instanceNote(health, failure) {
   const { service, state, by_health } = health;
+  if (state === "absent" && health.is_paused) return h("span.badge.soft", stateWord("paused"));
   if (state === "absent") return h("span.soft", t("needs no instances", "不需要实例"));
   const counts = Object.entries(by_health).filter(([state]) => state !== "passing");
   const reason = failure && failureText(failure, health);
