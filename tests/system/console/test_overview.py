@@ -83,7 +83,7 @@ def test_reasons_are_chinese_unless_a_program_wrote_them(page: Page) -> None:
     expect(notes_of(page, "stock").locator(".original")).to_have_text("no route")
     expect(notes_of(page, "orders")).to_contain_text("disk full")
     expect(notes_of(page, "web")).to_contain_text("权重为 0")
-    expect(page.locator(".problems")).to_contain_text("服务不可用：stock")
+    expect(page.locator(".problems")).to_contain_text("服务不可用：stock")  # noqa: RUF001
     changes = page.locator("section", has_text="最近的变更")
     expect(changes).to_contain_text("检查 'db' 状态为故障")
     expect(changes).not_to_contain_text("is critical")
