@@ -169,8 +169,7 @@ async def violations_of(target: Target, method: str, prefix: str, attempt: Attem
     # The last response is that to "bob". If it advises a grant, that grant must be enough.
     refusal = text.replace('\\"', '"') if is_refused(status, text) else ""
     advised = followed(refusal, "bob", GRANTS["bob"])
-    is_report = url.endswith("/reports")
-    if "lacks permission" in refusal and not (advised or is_report or "--admin" in refusal):
+    if "lacks permission" in refusal and not (advised or "--admin" in refusal):
         violations.append(f"the refusal names no grant: {refusal}")
     if advised is not None:
         await target.set_grants("bob", advised)

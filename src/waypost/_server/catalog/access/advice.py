@@ -85,7 +85,7 @@ def service_grant(field: Field, service: str) -> Grant:
 
 
 def denied(
-    identity: Identity, what: str, missing: Iterable[Grant] = (), source: str = ""
+    identity: Identity, what: str, missing: Iterable[Grant], source: str = ""
 ) -> OperationDenied:
     """Build the error for a forbidden operation.
 
@@ -125,8 +125,6 @@ def _distinct(missing: Iterable[Grant]) -> list[Grant]:
 
 
 def _fix(identity: Identity, grants: list[Grant], source: str) -> str:
-    if not grants:
-        return "Ask an admin for the grant."
     if OWNER in grants:
         return "It belongs to another identity, so use that identity's token."
     if ADMIN in grants:

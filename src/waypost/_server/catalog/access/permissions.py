@@ -79,9 +79,9 @@ from waypost._server.catalog.access.advice import (
     Grant,
     Missing,
     OperationDenied,
+    denied,
     service_grant,
 )
-from waypost._server.catalog.access.advice import denied as denied  # noqa: PLC0414
 from waypost._server.catalog.access.grants import may_change, may_operate, may_see
 from waypost._server.catalog.access.session_ids import (
     LEASE_PREFIX,

@@ -23,8 +23,7 @@ from waypost._base.protocol.reports.traffic import (
     TrafficReport,
     TrafficSource,
 )
-from waypost._server.catalog.access.grants import may_request
-from waypost._server.catalog.access.permissions import denied
+from waypost._server.catalog.access.grants import grant_for_request, may_request
 from waypost._server.catalog.rows import by_version as rows_by_version
 from waypost._server.catalog.state import Catalog
 from waypost._server.features.traffic.call_health import CallHealth
@@ -42,7 +41,12 @@ from waypost._server.features.traffic.report_limits import (
 )
 from waypost._server.features.traffic.slots import SLOT_S, Reporter, TrafficClock
 from waypost._server.features.traffic.store import TrafficStore
-from waypost._server.registry.auth.principals import Principal, effective_identity, identity_name
+from waypost._server.registry.auth.principals import (
+    Principal,
+    denied_to,
+    effective_identity,
+    identity_name,
+)
 from waypost._server.registry.peers import Channel, PeerChannels, Receiver
 from waypost._server.runtime.chunking import Steps, at_once, cooperatively, in_slices
 from waypost.errors import Denied, Overloaded
@@ -290,7 +294,7 @@ class Traffic:
             identity_name(principal), report, machine=principal.address if principal else ""
         )
         if refused:
-            raise _denial(principal, refused[0])
+            raise _denial(principal, report.source, refused[0])
 
     def report(self, identity: str, report: TrafficReport, *, machine: str = "") -> None:
         """Record a client's report, which has passed ``validate_report``, and relay it."""
@@ -471,17 +475,21 @@ def may_report(
     principal: Principal | None, reporter_kind: TrafficSource, service: ServiceName
 ) -> bool:
     """Return True if a principal may report a service's traffic as this kind of reporter."""
+    return may_request(effective_identity(principal), _request_of(reporter_kind), service)
+
+
+def _request_of(reporter_kind: TrafficSource) -> int:
     # Like its load, only an instance itself may report the requests that it has served.
-    kind = wire.LOAD if reporter_kind == "provider" else wire.TRAFFIC
-    return may_request(effective_identity(principal), kind, service)
+    return wire.LOAD if reporter_kind == "provider" else wire.TRAFFIC
 
 
 def require_report(
     principal: Principal | None, reporter_kind: TrafficSource, service: ServiceName
 ) -> None:
     if not may_report(principal, reporter_kind, service):
-        raise _denial(principal, service)
+        raise _denial(principal, reporter_kind, service)
 
 
-def _denial(principal: Principal | None, service: ServiceName) -> Denied:
-    return denied(effective_identity(principal), f"report the traffic to {service!r}")
+def _denial(principal: Principal | None, kind: TrafficSource, service: ServiceName) -> Denied:
+    grant = grant_for_request(_request_of(kind), service)
+    return denied_to(principal, f"report the traffic to {service!r}", grant)
