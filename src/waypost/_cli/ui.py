@@ -5,6 +5,9 @@ never sees the token. Other local programs and web pages can also reach the prox
 therefore contains a one-time code, which the console exchanges for a key that it sends in a header.
 All tabs share the key through the browser's local storage, which only this port can read.
 A cookie would be unsafe, because browsers send cookies to every port of a host.
+
+Another browser can ask for a new link. The proxy prints it on the terminal and never sends it, so
+only someone who can read the terminal gets in.
 """
 
 import asyncio
@@ -16,8 +19,10 @@ import secrets
 import ssl
 import sys
 import threading
+import time
 import webbrowser
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Generator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Final, cast
 
@@ -37,7 +42,12 @@ from waypost.errors import Unavailable, WaypostError
 KEY_HEADER: Final = "X-Waypost-Key"
 
 # The headers of the registry's responses that the proxy passes on to the browser.
-_PASSED_BACK: Final = ("content-type", "content-security-policy", "x-content-type-options")
+_PASSED_BACK: Final = (
+    "content-type",
+    "content-encoding",
+    "content-security-policy",
+    "x-content-type-options",
+)
 
 # The paths of the console's static files.
 _FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")
@@ -45,6 +55,16 @@ _FILES: Final = re.compile(r"/|/console/[a-z0-9_.-]+\.(js|css)")
 # The socket timeout for requests to the registry. An idle event stream still sends an event every
 # 10 s, so the timeout does not close a healthy stream.
 _TIMEOUT_S: Final = 30.0
+
+# A firewall may silently drop a connection that is idle for long, so an older one is not used.
+_IDLE_S_MAX: Final = 20.0
+
+# Any local program can ask for a link, so this pause keeps it from flooding the terminal.
+_LINK_PAUSE_S: Final = 5.0
+
+_NEEDS_LINK: Final = "This browser needs its own link. Reload the page to get one."
+
+type _Exchange = tuple[http.client.HTTPConnection, http.client.HTTPResponse]
 
 
 @click.command()
@@ -58,8 +78,9 @@ _TIMEOUT_S: Final = 30.0
 def ui(port: int, server: str) -> None:
     """Open the web console in your browser, authenticated with your token.
 
-    The printed link works in any number of tabs, but only in the first browser that opens it. The
-    console is available until you press Ctrl-C.
+    The printed link works in any number of tabs, but only in the first browser that opens it. In
+    another browser, the console offers to print a new link. The console is available until you
+    press Ctrl-C.
     """
     make_private(sys.stdout)  # The link gives the permissions of the token.
     with PageServer(port, RegistryHttp(server)) as page:
@@ -79,6 +100,9 @@ class RegistryHttp:
         self._server = server
         self._token = parse_connection_string(server).token
         self._node = asyncio.run(self._find_node())
+        # The connections that can be used again, each with the time of its last use. A new one
+        # costs two more round trips.
+        self._idle: deque[tuple[http.client.HTTPConnection, float]] = deque()
 
     async def _find_node(self) -> tuple[str, int, ssl.SSLContext | None]:
         """Return a reachable node's host and port, and the TLS context or None for HTTP."""
@@ -99,33 +123,80 @@ class RegistryHttp:
         tls.check_hostname = False
         return address.host, status.https_port, tls
 
-    def get(self, path: str) -> http.client.HTTPResponse:
-        """Send a GET request. If the connection fails, find a reachable node and retry once."""
+    @contextlib.contextmanager
+    def request(
+        self, method: str, path: str, body: bytes | None, headers: dict[str, str]
+    ) -> Generator[http.client.HTTPResponse]:
+        """Send a request, and yield its response. Only a GET request is ever sent twice."""
+        if method == "GET":
+            connection, response = self._get(path, headers)
+        else:  # The node may just be closing an idle connection, which would lose the request.
+            connection, response = self._send(self._connect(), method, path, body, headers)
+
         try:
-            return self.send(path)
-        except OSError:
+            yield response
+        finally:
+            is_complete = response.isclosed() or response.length == 0
+            response.close()
+            if method == "GET" and is_complete and not response.will_close:
+                self._idle.append((connection, time.monotonic()))
+            else:
+                connection.close()
+
+    def close(self) -> None:
+        """Close the idle connections."""
+        with contextlib.suppress(IndexError):
+            while True:
+                self._idle.pop()[0].close()
+
+    def _get(self, path: str, headers: dict[str, str]) -> _Exchange:
+        """Try an idle or new connection. If it fails, find a reachable node and retry once."""
+        try:
+            return self._send(
+                self._idle_connection() or self._connect(), "GET", path, None, headers
+            )
+        except OSError, http.client.HTTPException:
+            self.close()
             self._node = asyncio.run(self._find_node())
-            return self.send(path)
+            return self._send(self._connect(), "GET", path, None, headers)
 
-    def send(
-        self, path: str, method: str = "GET", body: bytes | None = None
-    ) -> http.client.HTTPResponse:
-        """Send a request to the current node without retrying.
+    def _idle_connection(self) -> http.client.HTTPConnection | None:
+        with contextlib.suppress(IndexError):
+            while True:
+                connection, used_s = self._idle.pop()
+                if time.monotonic() - used_s < _IDLE_S_MAX:
+                    return connection
+                connection.close()
+        return None
 
-        The token is included only over TLS or loopback.
-        """
+    def _connect(self) -> http.client.HTTPConnection:
         host, port, tls = self._node
+        if tls is None:
+            return http.client.HTTPConnection(host, port, timeout=_TIMEOUT_S)
+        return http.client.HTTPSConnection(host, port, timeout=_TIMEOUT_S, context=tls)
+
+    def _send(
+        self,
+        connection: http.client.HTTPConnection,
+        method: str,
+        path: str,
+        body: bytes | None,
+        headers: dict[str, str],
+    ) -> _Exchange:
+        """Send a request without retrying. The token is included only over TLS or loopback."""
         # The console's service names already include their namespace. X-Waypost-Console tells the
         # node not to add the token's default namespace to them.
-        headers = {"Connection": "close", "X-Waypost-Console": "proxy"}
-        if self._token and (tls is not None or is_loopback(host)):
+        headers = headers | {"X-Waypost-Console": "proxy"}
+        has_tls = isinstance(connection, http.client.HTTPSConnection)
+        if self._token and (has_tls or is_loopback(connection.host)):
             headers["Authorization"] = f"Bearer {self._token}"
 
-        connection = http.client.HTTPConnection(host, port, timeout=_TIMEOUT_S)
-        if tls is not None:
-            connection = http.client.HTTPSConnection(host, port, timeout=_TIMEOUT_S, context=tls)
-        connection.request(method, path, body, headers)
-        return connection.getresponse()
+        try:
+            connection.request(method, path, body, headers)
+            return connection, connection.getresponse()
+        except BaseException:
+            connection.close()
+            raise
 
 
 class PageServer(ThreadingHTTPServer):
@@ -135,20 +206,47 @@ class PageServer(ThreadingHTTPServer):
     allow_reuse_address = sys.platform != "win32"  # Windows would allow binding a port in use.
 
     def __init__(self, port: int, registry: RegistryHttp) -> None:
+        self.registry = registry  # A failure to bind the port calls `server_close`.
         super().__init__(("127.0.0.1", port), _PageRequest)
-        code = secrets.token_urlsafe()
-        self.registry = registry
         self.host = f"127.0.0.1:{self.server_port}"
-        self.link = f"http://{self.host}/#code={code}"
         self.key = secrets.token_urlsafe()
-
-        # The key for the link's code. The first request for the key removes the entry, so the link
-        # works only once.
-        self.key_by_code = {code: self.key}
+        self._lock = threading.Lock()
+        self._code = secrets.token_urlsafe()
+        self._next_print_s = 0.0
 
         # The POST requests that the proxy handles itself, as a map from URL path to handler. The
         # demo uses these handlers to let the user kill nodes from the console.
         self.actions: dict[str, Callable[[], object]] = {}
+
+    @property
+    def link(self) -> str:
+        """The link for the next browser."""
+        return f"http://{self.host}/#code={self._code}"
+
+    def redeem(self, code: str) -> bool:
+        """Return True if a code is that of the link, which then stops working."""
+        with self._lock:
+            is_valid = secrets.compare_digest(code.encode(), self._code.encode())
+            if is_valid:
+                self._code = secrets.token_urlsafe()
+                self._next_print_s = 0.0
+            return is_valid
+
+    def print_link(self) -> None:
+        """Print the link, unless it has just been printed."""
+        with self._lock:
+            if time.monotonic() < self._next_print_s:
+                return
+            self._next_print_s = time.monotonic() + _LINK_PAUSE_S
+
+        if output.is_for_people():
+            echo(f"A browser has asked for a link to the console. If it is yours, use {self.link}")
+        else:
+            output.print_json({"event": "link", "url": self.link})
+
+    def server_close(self) -> None:
+        super().server_close()
+        self.registry.close()
 
 
 class _PageRequest(BaseHTTPRequestHandler):
@@ -158,13 +256,17 @@ class _PageRequest(BaseHTTPRequestHandler):
         credential = self.headers.get(KEY_HEADER, "")
         if self.headers.get("Host") != page.host:
             self._respond(403, detail=f"The Host header must be {page.host}.")
-        elif self.path == "/key" and (key := page.key_by_code.pop(credential, "")):
-            self._respond(200, key=key)
+        elif self.path == "/key" and page.redeem(credential):
+            self._respond(200, key=page.key)
+        elif self.command == "POST" and self.path == "/link" and credential:
+            # Any value of the header will do. Other websites cannot set it.
+            page.print_link()
+            self._respond(200)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
             # Serve static files without checking the key, because they contain no registry data.
             self._pass_on(page)
         elif not secrets.compare_digest(credential.encode(), page.key.encode()):
-            self._respond(401, detail="This link is for another browser. Run 'waypost ui' again.")
+            self._respond(401, detail=_NEEDS_LINK, field="link")
         elif self.command == "POST" and self.path in page.actions:
             page.actions[self.path]()
             self._respond(200)
@@ -174,17 +276,16 @@ class _PageRequest(BaseHTTPRequestHandler):
     do_POST = do_PUT = do_DELETE = do_GET  # noqa: N815
 
     def _pass_on(self, page: PageServer) -> None:
+        headers = {"Accept-Encoding": self.headers.get("Accept-Encoding", "identity")}
         try:
-            if self.command == "GET":
-                response = page.registry.get(self.path)
-            else:
-                body = self.rfile.read(int(self.headers.get("Content-Length", "0")))
-                response = page.registry.send(self.path, self.command, body)
-        except (OSError, WaypostError) as error:
+            body = self.rfile.read(int(self.headers.get("Content-Length", "0"))) or None
+            with page.registry.request(self.command, self.path, body, headers) as response:
+                self._pass_back(page, response)
+        except (OSError, http.client.HTTPException, WaypostError) as error:
             self._respond(502, detail=f"The registry is not responding. {sentence(str(error))}")
-            return
 
-        with response, contextlib.suppress(OSError, http.client.HTTPException):
+    def _pass_back(self, page: PageServer, response: http.client.HTTPResponse) -> None:
+        with contextlib.suppress(OSError, http.client.HTTPException):
             self.send_response(response.status)
             self.send_header("cache-control", "no-store")
             if page.actions:

@@ -90,6 +90,7 @@ def photograph(url: str, folder: Path, only: str) -> None:
             page.goto("about:blank")  # Otherwise, the previous view would match the selector.
             page.goto(f"{url}#/{view}")
             page.wait_for_selector("main section")
+            page.get_by_text("Drawing the graph").wait_for(state="hidden")
             for width, theme in itertools.product(WIDTHS, ("light", "dark")):
                 page.set_viewport_size({"width": width, "height": 800})
                 page.evaluate(SET_THEME, theme)
@@ -105,6 +106,7 @@ def photograph_for_docs(url: str, folder: Path) -> None:
             page.goto("about:blank")  # Otherwise, the previous view would match the selector.
             page.goto(f"{url}#/{view}")
             page.wait_for_selector("main section")
+            page.get_by_text("Drawing the graph").wait_for(state="hidden")
             page.screenshot(path=folder / f"console-{view.partition('?')[0]}.png")
 
 

@@ -149,6 +149,12 @@ def test_dialog_reads_a_changed_key_again_and_keeps_the_text(
     dialog.locator("input").fill("race/a")
     dialog.locator("textarea").fill("first")
     registry.send("PUT", path, content=b"theirs")
+    press(dialog, "Save")
+    press(dialog, "Read the key again")
+    expect(dialog).to_contain_text("theirs")
+    dialog.locator("input").fill("race/b")  # Another name forgets what the dialog has read.
+    expect(dialog).not_to_contain_text("theirs")
+    dialog.locator("input").fill("race/a")
     overrule("Save", "already exists", "theirs")
     assert registry.send("GET", f"{path}?raw").text == "first"
 
@@ -210,6 +216,13 @@ def test_native_lock_is_shown_and_outlasts_its_value(registry: Registry, page: P
 
         page.get_by_role("button", name="中文").click()
         expect(report).to_contain_text("锁，已被持有")  # noqa: RUF001
+        expect(report).to_contain_text("身份 reporter")
+        page.get_by_label("前缀").focus()
+        for key in "Tab", "Tab", "Enter":
+            page.keyboard.press(key)
+        expect(dialog).to_contain_text(re.compile("保存.*被 .* 锁定.*取消"))
+        page.keyboard.press("Escape")
+        expect(report.get_by_role("button", name="设置值")).to_be_focused()
 
     page.reload()
     expect(page.locator("main")).to_contain_text("没有你有权读取")

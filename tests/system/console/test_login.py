@@ -291,15 +291,16 @@ def test_ui_command_works_in_several_tabs_of_one_browser(
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         # The instance has no namespace, so the token's default must not apply to its name.
         instance = f"http://{proxy.host}/{INSTANCE}", "127.0.0.2:1"
-        for url, text in ((proxy.link, "Services"), (proxy.link, "Services"), instance):
+        link = proxy.link
+        for url, text in ((link, "Services"), (link, "Services"), instance):
             tab = page.context.new_page()
             tab.goto(url)
             expect(tab.locator("main")).to_contain_text(text)
             expect(tab.locator("header")).to_contain_text("ann")
             tab.close()
         with browser.new_page() as other_browser_tab:
-            other_browser_tab.goto(proxy.link)
-            expect(other_browser_tab.locator("main")).to_contain_text("Run 'waypost ui' again")
+            other_browser_tab.goto(link)
+            expect(other_browser_tab.locator("main")).to_contain_text("needs its own link")
         proxy.shutdown()
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import socket
 import threading
 from typing import Any
 
@@ -232,7 +233,10 @@ async def test_certificate_is_signed_only_for_the_own_token(server: LocalServer)
 
 
 @pytest.mark.parametrize("server_options", [{"https_port": 0}])
-async def test_ui_proxy_serves_data_only_with_its_one_time_key(server: LocalServer) -> None:
+async def test_ui_proxy_serves_data_only_with_its_one_time_key(
+    server: LocalServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("waypost._cli.ui._LINK_PAUSE_S", 3600)
     token = await allow(server, "orders")
     async with connected(server, token) as peer:
         await peer.register("orders", "o-1")
@@ -255,9 +259,40 @@ async def test_ui_proxy_serves_data_only_with_its_one_time_key(server: LocalServ
             assert (await browser.get("/api/v1/services")).status_code == 401
             assert (await browser.get("/", headers={"Host": "evil.example"})).status_code == 403
             assert not browser.cookies
+
+            # Only the terminal gets a new link. Other websites cannot ask, and nobody can flood it.
+            assert (await browser.post("/link")).status_code == 401
+            assert capsys.readouterr().out == ""
+            for _ in range(3):
+                assert (await browser.post("/link", headers={KEY_HEADER: "open"})).json() == {}
+            assert capsys.readouterr().out.count(page.link) == 1
     finally:
         page.shutdown()
         page.server_close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("server_options", [{"https_port": 0}])
+async def test_ui_proxy_keeps_its_connection_and_replaces_a_lost_one(server: LocalServer) -> None:
+    token = await allow(server, "orders")
+    registry = await asyncio.to_thread(RegistryHttp, connection_string_for(server, token))
+
+    def read() -> None:
+        with registry.request("GET", "/api/v1/services", None, {}) as response:
+            assert response.status == 200
+            with socket.fromfd(response.fileno(), socket.AF_INET, socket.SOCK_STREAM) as used:
+                response.read()
+                ports.append(used.getsockname()[1])
+                if len(ports) == 2:
+                    used.shutdown(socket.SHUT_RDWR)
+
+    ports: list[int] = []
+    try:
+        for _ in range(3):
+            await asyncio.to_thread(read)
+    finally:
+        registry.close()
+    assert ports[0] == ports[1] != ports[2]
 
 
 async def test_connection_follows_token_and_identity_changes(

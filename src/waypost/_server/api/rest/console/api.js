@@ -2,8 +2,15 @@
 
 import { t } from "./words.js";
 
-/** The user, as `GET api/v1/session` describes them. login.js keeps the fields up to date. */
-export const session = { isDemo: false, name: "", grants: null };
+export const SESSION_PATH = "api/v1/session";
+export const LINK_PATH = "link"; // Asks "waypost ui" to print a new link.
+const isAboutLogin = (path) => [SESSION_PATH, LINK_PATH].includes(path);
+
+/**
+ * The user, as `GET api/v1/session` describes them. login.js keeps the fields up to date.
+ * `newLogin` is the promise of the latest login that has interrupted this page. Requests wait for it.
+ */
+export const session = { isDemo: false, name: "", grants: null, newLogin: null };
 
 const covers = (patterns, name) =>
   patterns.some((each) => each === name || (each.endsWith("*") && name.startsWith(each.slice(0, -1))));
@@ -34,7 +41,7 @@ const pageKey = () => (localStorage.waypostPageKey ??= crypto.getRandomValues(ne
 
 /** Returns the error for a request without a response from the node, which may still have received it. */
 function noResponse(method, path, status) {
-  const isChange = method !== "GET" && path !== "api/v1/session";
+  const isChange = method !== "GET" && !isAboutLogin(path);
   const message = isChange
     ? t(
         "The node did not respond, so the change may or may not have been applied. Check the page before you try again.",
@@ -44,20 +51,60 @@ function noResponse(method, path, status) {
   return Object.assign(new Error(message), { status });
 }
 
+const PATIENCE_MS = 15000;
+const TICK_MS = 500;
+let roundTripMs = 0; // The duration of the latest request for the session, which costs the node nothing.
+
+/** Returns a response and its JSON, which is undefined if it has none. Gives up only if nothing arrives for long. */
+async function exchange(method, path, body, patienceMs) {
+  const [control, sentMs] = [new AbortController(), performance.now()];
+  // A clock would also count the time in which this machine was too busy to notice the response.
+  let silentMs = 0;
+  const timer = setInterval(() => {
+    silentMs += TICK_MS;
+    if (silentMs >= patienceMs + 4 * roundTripMs) control.abort();
+  }, TICK_MS);
+  try {
+    const response = await fetch(path, {
+      method,
+      body: body && JSON.stringify(body),
+      // The node ignores the session cookie without the first header. The second is for "waypost ui".
+      headers: { "X-Waypost-Console": pageKey(), "X-Waypost-Key": localStorage.waypostKey ?? "open" },
+      signal: control.signal,
+    });
+    if (method === "GET" && path === SESSION_PATH) roundTripMs = Math.min(performance.now() - sentMs, PATIENCE_MS / 4);
+    silentMs = 0;
+    const progress = new TransformStream({
+      transform(chunk, stream) {
+        silentMs = 0;
+        stream.enqueue(chunk);
+      },
+    });
+    return [response, await new Response(response.body?.pipeThrough(progress)).json().catch(() => undefined)];
+  } catch {
+    throw noResponse(method, path);
+  } finally {
+    clearInterval(timer);
+  }
+}
+
 /** Sends a request, and returns its JSON. An error has the response's `status`, and the invalid `field`, if any. */
-export async function send(method, path, body, timeoutMs = 15000) {
-  const lost = () => Promise.reject(noResponse(method, path));
-  const response = await fetch(path, {
-    method,
-    body: body && JSON.stringify(body),
-    // The node ignores the session cookie without the first header. The second is for "waypost ui".
-    headers: { "X-Waypost-Console": pageKey(), "X-Waypost-Key": localStorage.waypostKey ?? "open" },
-    signal: AbortSignal.timeout(timeoutMs),
-  }).catch(lost);
+export async function send(method, path, body, patienceMs = PATIENCE_MS) {
+  const needsLogin = !isAboutLogin(path);
+  const { newLogin } = session;
+  if (needsLogin) await newLogin;
+  const [response, json] = await exchange(method, path, body, patienceMs);
+  if (needsLogin && response.status === 401) await session.check?.();
+  if (needsLogin) await session.newLogin;
   session.isDemo ||= response.headers.has("x-waypost-demo");
-  if (response.ok) return response.json().catch(lost);
-  const problem = await response.json().catch(() => ({}));
-  if (response.status === 401 && path !== "api/v1/session") await session.check?.();
+  if (response.ok && json === undefined) throw noResponse(method, path);
+  if (response.ok) return json;
+  if (needsLogin && response.status === 401 && session.newLogin !== newLogin) {
+    if (method === "GET") return send(method, path, body, patienceMs);
+    // The login may have taken hours, so the user decides whether the change is still right.
+    throw new Error(t("Your session had ended, so nothing was changed. Try again.", "会话此前已结束，因此没有做任何更改。请重试。"));
+  }
+  const problem = json ?? {};
   const { status } = response;
   // A response without a problem document comes from a proxy.
   if (!problem.detail && status >= 500) throw noResponse(method, path, status);
@@ -70,8 +117,8 @@ function query(parameters) {
   return given.length ? `?${new URLSearchParams(given)}` : "";
 }
 
-export const get = (path, parameters = {}, timeoutMs = 15000) =>
-  send("GET", `api/v1/${path}${query(parameters)}`, null, timeoutMs);
+export const get = (path, parameters = {}, patienceMs = PATIENCE_MS) =>
+  send("GET", `api/v1/${path}${query(parameters)}`, null, patienceMs);
 
 /** Returns a service's name as a part of a URL path. */
 export function inPath(service) {

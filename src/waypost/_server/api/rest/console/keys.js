@@ -91,20 +91,32 @@ function emptyText(prefix, after) {
   );
 }
 
-const valueField = (value) => h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6 }, value));
+// A value may be a secret, which the browser must neither save with the tab nor send to a spelling service.
+const PRIVATE = { autocomplete: "off", spellcheck: "false" };
+const valueField = (value) => h("label", t("Value", "值"), h("textarea", { name: "value", rows: 6, ...PRIVATE }, value));
 
 /**
  * Returns a function that writes a key unless it differs from the one that the user has seen, and an
  * element for the dialog. After a conflict, that element lets the user read the key again.
+ * A third result forgets that conflict, for when the user chooses another key.
  */
-function guardedWrite(seen) {
+function guardedWrite(first) {
   const panel = h("div.stack");
+  let seen = first;
+  let choices = 0;
+  function forget() {
+    [seen, choices] = [first, choices + 1];
+    update(panel);
+    update(panel.parentNode.querySelector("[role=alert]"));
+  }
   const offer = (target, ...content) =>
     update(panel, h("div.row", button(t("Read the key again", "重新读取此键"), () => readAgain(target))), content);
   async function readAgain(target) {
     const problem = panel.parentNode.querySelector("[role=alert]");
+    const choice = choices;
     try {
       const now = await read(target);
+      if (choice !== choices) return;
       seen = now ?? { ...target, revision: 0 };
       const label = now?.value === null ? t("Current value in Base64", "当前值（Base64）") : t("Current value", "当前值");
       const hasValue = now && !now.is_only_lock;
@@ -133,17 +145,17 @@ function guardedWrite(seen) {
       );
     }
   }
-  return [write, panel];
+  return [write, panel, forget];
 }
 
 function create(home, prefix) {
-  const [write, panel] = guardedWrite(home);
+  const [write, panel, forget] = guardedWrite(home);
   confirm(
     t("Save", "保存"),
     nameOf({ ...home, key: t("a new key", "新键") }),
     t("Watchers receive the value immediately. Saving fails if the key exists.", "订阅者会立即收到此值。如果此键已存在，则不会保存。"),
     ({ key, value }) => write(value.replaceAll("\r\n", "\n"), key),
-    h("label", t("Key", "键"), h("input", { name: "key", value: prefix, required: true })),
+    h("label", t("Key", "键"), h("input", { name: "key", value: prefix, required: true, oninput: forget })),
     valueField(""),
     panel,
   );
@@ -178,7 +190,7 @@ async function open(listed, mayWrite) {
   return view(whole, h("p", note), wholeValue(whole.value));
 }
 
-const wholeValue = (text, label = t("Value", "值"), rows = 12) => h("label", label, h("textarea", { readonly: true, rows }, text));
+const wholeValue = (text, label = t("Value", "值"), rows = 12) => h("label", label, h("textarea", { readonly: true, rows, ...PRIVATE }, text));
 
 function view(target, ...content) {
   const dialog = document.querySelector("dialog");

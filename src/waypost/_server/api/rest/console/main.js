@@ -27,11 +27,13 @@ const VIEWS = new Map(Object.entries({ ...LISTED, search, service, instance, sit
 const REQUIRED = { service: ["service"], instance: ["service", "id"], site: ["site"] };
 const BY_NAMESPACE = ["overview", "applications", "history", "dependencies", "keys", "search"];
 const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
+const LATE_MS = 3000; // After this wait for the status, the header no longer says "Connected".
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
 let overview = null;
 let namespaces = [];
 let silence = null;
+let isLate = false;
 let staleView = null; // The reason why the view could not be refreshed.
 let drawnMs = 0;
 let turn = 0;
@@ -68,6 +70,7 @@ function banner() {
       retrying(drawnMs),
     ];
   }
+  if (!overview) return [];
   const { status, members, quorum } = overview;
   const up = members.filter((each) => each.votes && each.role !== "away").length;
   const refused = t("Writes are unavailable", "写入被拒绝");
@@ -108,7 +111,13 @@ function namespaceChoice() {
   return h("select", { "aria-label": t("Namespace", "命名空间"), oninput }, [...new Set([ALL_NAMESPACES, ...names])].map(option));
 }
 
+function connection() {
+  if (isLate && !silence) return h("small", t("Waiting for the node…", "正在等待节点……"));
+  return h("small.optional", !silence && overview && `${t("Connected to node", "当前节点")} ${overview.status.node}`);
+}
+
 function drawFrame() {
+  if (!main.isConnected) return; // The login page has taken its place.
   const isDark = localStorage.waypostTheme
     ? localStorage.waypostTheme === "dark"
     : matchMedia("(prefers-color-scheme: dark)").matches;
@@ -131,7 +140,7 @@ function drawFrame() {
     namespaceChoice(),
     h("nav", Object.entries(LISTED).map(entry)),
     search.searchField(),
-    h("small.optional", !silence && `${t("Connected to node", "当前节点")} ${overview.status.node}`),
+    connection(),
     account(),
     button(t("中文", "English"), remember("waypostLanguage", t("zh", "en"))),
     button(
@@ -143,12 +152,20 @@ function drawFrame() {
 
 /** Polls the cluster status in its own loop, so that a slow view cannot delay the alert banner. */
 async function watchCluster() {
+  const lateness = setTimeout(() => {
+    isLate = true;
+    drawFrame();
+  }, LATE_MS);
+  const wasSilent = silence;
   try {
-    [overview, silence] = [await get("overview", { limit: 0 }, 2000), null];
+    [overview, silence] = [await get("overview", { limit: 0 }), null];
   } catch (error) {
     silence = error;
   }
+  clearTimeout(lateness);
+  isLate = false;
   drawFrame();
+  if (wasSilent && !silence) refresh();
   setTimeout(watchCluster, 700);
 }
 
@@ -162,9 +179,13 @@ async function drawView() {
   const [own, view] = [++turn, currentView()];
   clearTimeout(timer);
   drawFrame();
+  // Only a view that takes the overview as its second argument waits for it, which saves the others a round trip.
+  if (view.show.length > 1) await firstStatus;
+  if (own !== turn) return;
   if (!silence && !document.hidden) {
     try {
       const content = await view.show(place(), overview);
+      await firstStatus; // No page appears without its banner.
       if (own !== turn) return;
       update(main, content);
       [staleView, drawnMs] = [null, Date.now()];
@@ -178,14 +199,18 @@ async function drawView() {
   if (own === turn) timer = setTimeout(drawView, view.EVERY_MS ?? 1000);
 }
 
+const loading = () => h("p.soft", t("Loading…", "加载中……"));
+
 await logIn();
-await watchCluster();
+main.replaceChildren(loading());
+const firstStatus = watchCluster();
 watchNamespaces();
 addEventListener("refresh", drawView);
 addEventListener("visibilitychange", drawView);
 addEventListener("hashchange", () => {
+  if (!main.isConnected) return;
   staleView = null;
-  main.replaceChildren(h("p.soft", t("Loading…", "加载中……")));
+  main.replaceChildren(loading());
   (search.resetSearchField() || main).focus({ preventScroll: true });
   drawView();
 });
