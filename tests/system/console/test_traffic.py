@@ -92,6 +92,8 @@ def read_charts(page: Page) -> None:
 
 def browse(url: str) -> None:
     with chromium() as page:
+        # The page must recover from one failed download of the charts' library.
+        page.route(re.compile(r"uplot-.*\.js"), lambda route: route.abort(), times=1)
         page.goto(f"{url}#/service?service=orders")
         operate_split_and_rollout(page)
         read_charts(page)

@@ -7,11 +7,12 @@ const HEIGHT = 190;
 const NEAR_PX = 8; // The distance from a mark within which the cursor shows the mark's text.
 const CLOCK = new Intl.DateTimeFormat("sv", { timeStyle: "short" });
 let uPlot = null;
+let attempts = 0;
 
 /** Loads the chart library. Call it before creating a chart. */
 export async function loadCharts() {
-  // biome-ignore lint/correctness/noUnresolvedImports: The node serves vendor/ from this folder.
-  uPlot ??= (await import("./uplot-1.6.32.js")).default;
+  // A browser remembers that an import has failed, so each attempt needs its own address.
+  uPlot ??= (await import(`./uplot-1.6.32.js#${attempts++}`)).default;
 }
 
 /**

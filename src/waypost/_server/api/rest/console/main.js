@@ -74,7 +74,7 @@ function banner() {
   const { status, members, quorum } = overview;
   const up = members.filter((each) => each.votes && each.role !== "away").length;
   const refused = t("Writes are unavailable", "写入被拒绝");
-  if (members.length && up < quorum) {
+  if (members.length && up < quorum && !status.writable) {
     const away = members
       .filter((each) => each.votes && each.role === "away")
       .map((each) => each.name)
