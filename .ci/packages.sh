@@ -36,6 +36,7 @@ full_packages=(
   cargo=cargo                # a Rust project that is deployed
   dnsperf=dnsperf            # a DNS client, like the next one
   kdig=knot-dnsutils
+  firefox-esr=firefox-esr    # the console in a second browser
   go=golang-go               # the Nacos Go client, and the latest releases of etcd
   javac=default-jdk-headless # the Eureka and Nacos Java clients
   mix=elixir                 # an Elixir release, like the next one
