@@ -61,7 +61,8 @@ def _is_fault(line: ConsoleMessage) -> bool:
     # console handles the 404, but Chromium logs every one.
     is_detail = re.search(r"/checks$|/rollouts/", line.location["url"])
     is_removed = "status of 404" in line.text and is_detail
-    return line.type == "error" and not is_removed
+    is_aborted_by_test = "net::ERR_FAILED" in line.text
+    return line.type == "error" and not is_removed and not is_aborted_by_test
 
 
 @contextmanager

@@ -6,7 +6,7 @@ import { t } from "./words.js";
 const short = (number) => String(Number(number.toPrecision(number < 100 ? 2 : 3)));
 export const rateText = (rate) => (rate >= 1000 ? `${short(rate / 1000)}k` : short(rate));
 export const percentText = (share) => (share > 0 && share < 0.0001 ? "<0.01%" : `${short(share * 100)}%`);
-export const latencyText = (ms) => (ms >= 1000 ? `${short(ms / 1000)} s` : `${short(ms)} ms`);
+export const latencyText = (ms) => (Math.round(ms) >= 1000 ? `${short(ms / 1000)} s` : `${short(ms)} ms`);
 
 // A tone is "bad", "warn" or "". The node decides the levels.
 const TONES = { failing: "bad", impaired: "warn" };
