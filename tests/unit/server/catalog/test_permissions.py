@@ -92,7 +92,7 @@ from waypost._base.protocol.native.commands import (
 )
 from waypost._base.protocol.native.declarations import DeclaredService
 from waypost._server.catalog import apply
-from waypost._server.catalog.access.advice import denied
+from waypost._server.catalog.access.advice import Grant, denied
 from waypost._server.catalog.access.grants import grant_for_request, may_request
 from waypost._server.catalog.access.permissions import denied_lookup, denied_write, may
 from waypost._server.catalog.access.session_ids import lock_session_id_of, session_of
@@ -311,6 +311,37 @@ def test_name_from_a_client_never_becomes_a_pattern_or_code(name: str) -> None:
 
     assert followed(lookup, "me", Grants()) == Grants(resolve=("service",))
     assert followed(write, "me", Grants()) == Grants(keys=("PREFIX",))
+
+
+def test_single_key_never_becomes_a_folder() -> None:
+    message = denied_write(identity(), [PutKey("/secrets/", b"")], "").message
+
+    assert followed(message, "me", Grants()) == Grants(keys=("PREFIX",))
+
+
+def test_advice_omits_the_keys_of_a_second_namespace() -> None:
+    message = denied_write(identity(), [PutKey("qa/a", b""), PutKey("prod/b", b"")], "").message
+
+    assert followed(message, "me", Grants()) == Grants(namespace="qa", keys=("a",))
+
+
+@pytest.mark.parametrize(
+    ("grant", "is_offered"),
+    [
+        (Grant("resolve", "pay"), True),
+        (Grant("keys_read", "/a"), True),
+        (Grant("resolve", "*/", is_prefix=True), False),
+        (Grant("keys_read", "/a/", is_prefix=True), False),
+        (Grant("register", "pay"), False),
+        (Grant("keys", "/a"), False),
+        (Grant("viewer"), False),
+    ],
+)
+def test_only_single_reads_are_offered_without_a_token(grant: Grant, is_offered: bool) -> None:
+    message = denied(Identity(ANYONE, Grants(), 1), "ask", [grant]).message
+
+    assert "waypost allow NAME --" in message
+    assert ("allow anyone" in message) is is_offered
 
 
 def test_advice_names_the_place_that_defines_the_identity() -> None:

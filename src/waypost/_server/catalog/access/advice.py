@@ -36,7 +36,6 @@ HOW_TO_SEND_TOKEN: Final = (
     "For Waypost clients, set $WAYPOST to the entire connection string that it prints. Over HTTP, "
     "send the header 'Authorization: Bearer TOKEN'."
 )
-NEEDS_TOKEN: Final = f"Get a token from 'waypost allow'. {HOW_TO_SEND_TOKEN}"
 
 _SERVICE_FIELDS: Final = "register", "resolve", "operate"
 _KEY_FIELDS: Final = "keys", "keys_read"
@@ -136,6 +135,7 @@ def _fix(identity: Identity, grants: list[Grant], source: str) -> str:
 
     own = identity.grants.namespace
     namespace = _namespace_for(grants, own)
+    grants = [g for g in grants if g.field not in _KEY_FIELDS or namespace_of(g.name) == namespace]
     options = _options(grants, namespace)
     creation = f"waypost allow NAME {options}"
     if namespace:
@@ -146,7 +146,9 @@ def _fix(identity: Identity, grants: list[Grant], source: str) -> str:
     if identity.name in WITHOUT_TOKEN:
         fix = f"An admin can create one with {_quoted(creation)}. {HOW_TO_SEND_TOKEN}"
         is_stored = identity.name in (ANYONE, LOCAL) and identity.generation > 0
-        if may_add and is_stored:
+        # Anybody can provoke this advice, so following it must not open much to everybody.
+        is_modest = all(g.field in ("resolve", "keys_read") and not g.is_prefix for g in grants)
+        if may_add and is_stored and is_modest:
             clients = "local clients" if identity.name == LOCAL else "clients"
             fix += f" To permit it for all {clients} without a token instead, run {addition}."
             fix += _lasting_fix(identity, grants, source)
@@ -181,7 +183,7 @@ def _may_have(identity: Identity, grants: list[Grant]) -> bool:
     if rule_name_of(identity.name):
         return fields.isdisjoint(("deploy", "viewer"))
     has_holders = any(token.holder for token in identity.credentials)
-    return "deploy" not in fields or not (has_holders or identity.name in WITHOUT_TOKEN)
+    return "deploy" not in fields or not has_holders
 
 
 def _alternative(grants: list[Grant], namespace: str) -> str:
@@ -244,6 +246,8 @@ def _pattern(grant: Grant, namespace: str) -> str:
     if grant.field in _KEY_FIELDS:
         name = short_key(name)
         if not (_PLAIN.fullmatch(name) or (grant.is_prefix and not name)):
+            return "PREFIX"
+        if name.endswith("/") and not grant.is_prefix:  # As a pattern, it would cover a folder.
             return "PREFIX"
         return f"{name}*" if grant.is_prefix and not name.endswith("/") else name
 
