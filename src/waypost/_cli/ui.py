@@ -6,8 +6,8 @@ therefore contains a one-time code, which the console exchanges for a key that i
 All tabs share the key through the browser's local storage, which only this port can read.
 A cookie would be unsafe, because browsers send cookies to every port of a host.
 
-Another browser can ask for a new link. The proxy prints it on the terminal and never sends it, so
-only someone who can read the terminal gets in.
+Any local user can ask for a new link, for another browser. The proxy never sends it, and prints it
+only if stdout is a terminal, because others may be able to read a log.
 """
 
 import asyncio
@@ -63,6 +63,11 @@ _IDLE_S_MAX: Final = 20.0
 _LINK_PAUSE_S: Final = 5.0
 
 _NEEDS_LINK: Final = "This browser needs its own link. Reload the page to get one."
+_NO_TERMINAL: Final = (
+    "No link was printed, because the command's output is JSON or goes to a file or a pipe. Run "
+    "'waypost ui' again for a new link. For the console of 'waypost up', run 'waypost ui' with "
+    "$WAYPOST set to the value that 'waypost up' has printed."
+)
 
 type _Exchange = tuple[http.client.HTTPConnection, http.client.HTTPResponse]
 
@@ -79,8 +84,8 @@ def ui(port: int, server: str) -> None:
     """Open the web console in your browser, authenticated with your token.
 
     The printed link works in any number of tabs, but only in the first browser that opens it. In
-    another browser, the console offers to print a new link. The console is available until you
-    press Ctrl-C.
+    another browser, the console offers to print a new link, if the output is a terminal. The
+    console is available until you press Ctrl-C.
     """
     make_private(sys.stdout)  # The link gives the permissions of the token.
     with PageServer(port, RegistryHttp(server)) as page:
@@ -239,10 +244,7 @@ class PageServer(ThreadingHTTPServer):
                 return
             self._next_print_s = time.monotonic() + _LINK_PAUSE_S
 
-        if output.is_for_people():
-            echo(f"A browser has asked for a link to the console. If it is yours, use {self.link}")
-        else:
-            output.print_json({"event": "link", "url": self.link})
+        echo(f"A browser has asked for a link to the console. If it is yours, use {self.link}")
 
     def server_close(self) -> None:
         super().server_close()
@@ -260,8 +262,11 @@ class _PageRequest(BaseHTTPRequestHandler):
             self._respond(200, key=page.key)
         elif self.command == "POST" and self.path == "/link" and credential:
             # Any value of the header will do. Other websites cannot set it.
-            page.print_link()
-            self._respond(200)
+            if output.is_for_people():
+                page.print_link()
+                self._respond(200)
+            else:
+                self._respond(409, detail=_NO_TERMINAL)
         elif self.command == "GET" and _FILES.fullmatch(self.path):
             # Serve static files without checking the key, because they contain no registry data.
             self._pass_on(page)

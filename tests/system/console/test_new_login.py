@@ -1,6 +1,5 @@
 """Logins that lead back to the page: after a session's end, in another browser, and from afar."""
 
-import json
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -97,7 +96,10 @@ def test_text_outlasts_an_expired_session_only_for_its_author(
 
 
 def test_copied_link_opens_in_another_browser_with_a_new_code(
-    node: ServerThread, page: Page, capsys: pytest.CaptureFixture[str]
+    node: ServerThread,
+    page: Page,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     server = connection_string_for(node.server, token_for(node, "ann"))
     with ThreadPoolExecutor(1) as thread:  # Playwright runs an event loop in this thread.
@@ -107,7 +109,7 @@ def test_copied_link_opens_in_another_browser_with_a_new_code(
     def new_link() -> str:
         page.get_by_role("button", name="Print a new link").press("Enter")
         expect(main).to_contain_text("The terminal now shows a new link")
-        return json.loads(capsys.readouterr().out)["url"]
+        return capsys.readouterr().out.split()[-1]
 
     with PageServer(0, registry) as proxy:
         threading.Thread(target=proxy.serve_forever, args=[0.01], daemon=True).start()
@@ -118,6 +120,9 @@ def test_copied_link_opens_in_another_browser_with_a_new_code(
         submit(page, "New link", used)
         expect(main.get_by_role("alert")).to_contain_text("has been used")
         assert faults_of(page) == []
+        page.get_by_role("button", name="Print a new link").press("Enter")
+        expect(main).to_contain_text("Run 'waypost ui' again")
+        monkeypatch.setattr("sys.stdout.isatty", lambda: True)
         submit(page, "New link", new_link())
         expect(page.get_by_label("Prefix")).to_have_value("db/")
 

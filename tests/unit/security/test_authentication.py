@@ -262,7 +262,11 @@ async def test_ui_proxy_serves_data_only_with_its_one_time_key(
 
             # Only the terminal gets a new link. Other websites cannot ask, and nobody can flood it.
             assert (await browser.post("/link")).status_code == 401
+            to_log = await browser.post("/link", headers={KEY_HEADER: "open"})
+            assert to_log.status_code == 409
+            assert "Run 'waypost ui' again" in to_log.json()["detail"]
             assert capsys.readouterr().out == ""
+            monkeypatch.setattr("sys.stdout.isatty", lambda: True)
             for _ in range(3):
                 assert (await browser.post("/link", headers={KEY_HEADER: "open"})).json() == {}
             assert capsys.readouterr().out.count(page.link) == 1
