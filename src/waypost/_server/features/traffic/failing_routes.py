@@ -40,6 +40,10 @@ ROUTES_MAX: Final = 10
 # good, which leaves new routes the time to earn a rank.
 COUNTED_MAX: Final = 100
 
+# An identity's services count more than ``ROUTES_MAX`` routes only while it has room for this many
+# times the entries that it holds. The rest of its share is kept for its other services.
+_AMPLE_ROOM: Final = 4
+
 _NEW_PATTERNS_MAX: Final = 3  # The number of patterns that one merge may add.
 
 # How long a route is listed after its last failure. A rollback is shown equally long.
@@ -243,8 +247,11 @@ class FailingRoutes:
             if failures is not None:
                 failures.add(UNKNOWN, unrouted, now_s, is_provider=is_provider)
 
-        if len(routes) > COUNTED_MAX and len(_names(routes)) > COUNTED_MAX:
-            merged = _merged(routes, COUNTED_MAX // 2, rejected, now_s)
+        identity = reporter.identity
+        is_ample = self._limit.room(identity) >= _AMPLE_ROOM * self._limit.held(identity)
+        most, kept = (COUNTED_MAX, COUNTED_MAX // 2) if is_ample else (ROUTES_MAX, ROUTES_MAX)
+        if len(routes) > most and len(_names(routes)) > most:
+            merged = _merged(routes, kept, rejected, now_s)
             freed = Counter(entry.account for entry in routes.values())
             freed -= Counter(entry.account for entry in merged.values())
             for account, count in freed.items():

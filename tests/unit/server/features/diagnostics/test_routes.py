@@ -18,8 +18,14 @@ from waypost._base.protocol.reports.traffic import (
 )
 from waypost._base.protocol.routing.rules import RoutingRule
 from waypost._server.features.diagnostics.bundle import node_bundle
-from waypost._server.features.traffic.failing_routes import COUNTED_MAX, RETAINED_S, ROUTES_MAX
+from waypost._server.features.traffic.failing_routes import (
+    COUNTED_MAX,
+    RETAINED_S,
+    ROUTES_MAX,
+    FailingRoutes,
+)
 from waypost._server.features.traffic.report_limits import validate_report
+from waypost._server.features.traffic.slots import Reporter
 from waypost.errors import Invalid
 
 pytestmark = pytest.mark.slow
@@ -249,3 +255,21 @@ def test_invalid_route_is_refused(routes: list[tuple[str, str, int]]) -> None:
     row = InstanceCounts("o-1", "1", Counts(1, 1), routes=routes)
     with pytest.raises(Invalid, match="routes are invalid"):
         validate_report(TrafficReport("shop", 1, {"orders": [row]}))
+
+
+def test_services_with_many_routes_leave_room_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("waypost._server.features.traffic.failing_routes.ROWS_MAX", 2000)
+    routes = FailingRoutes()
+    reporter = Reporter("shop", "c", is_own=True, kind="client", machine="")
+    rare = [(f"GET /a{n}/b{n}", "500", 1) for n in range(90)]
+
+    for number in range(60):
+        for listed in rare, [(PAY, "500", 50)]:
+            errors = sum(count for *_, count in listed)
+            row = InstanceCounts("i", "1", Counts(errors, errors), listed)
+            routes.add(reporter, f"s{number}", row, None, 0)
+
+    assert len(routes.services["s0"]) == 91
+    for counted in routes.services.values():
+        assert len(counted) > ROUTES_MAX
+        assert (PAY, "1") in counted
