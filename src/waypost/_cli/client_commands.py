@@ -6,6 +6,7 @@ A failure is reported as one line with the attempted action, the registry addres
 import functools
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final, Protocol
 lazy import asyncio
 lazy import json
@@ -14,7 +15,12 @@ import click
 
 import waypost
 from waypost._base.os.terminal import visible_json, warn
-from waypost._base.protocol.access.connection_string import parse_connection_string, without_token
+from waypost._base.protocol.access.connection_string import (
+    is_static,
+    parse_connection_string,
+    quotable_path,
+    without_token,
+)
 from waypost._base.protocol.access.credentials import quotable
 from waypost._base.protocol.missing_sites import MissingSites
 from waypost._base.protocol.native.programs import ProgramHealth, not_a_service
@@ -169,28 +175,31 @@ def run(work: Work, what: str, server: str) -> int | None:
 def shown_server(server: str) -> str:
     """Return the registry addresses from a --server value for display, without the token.
 
-    If the value has the form ``@path``, the addresses are read from that file.
+    If the value has the form ``@path``, the addresses are read from that file. Whatever may be a
+    misplaced token is masked, and a malformed value is omitted.
     """
-    if server.startswith("@"):
-        with suppress(WaypostError):
-            return ",".join(map(str, parse_connection_string(server).addresses))
-    return without_token(server)
+    try:
+        parsed = parse_connection_string(server)
+    except WaypostError:
+        if server.startswith("@"):
+            path = Path(server[1:])
+            shown = quotable_path(path)
+            return server if shown == str(path) else f"@{shown}"
+        return quotable(without_token(server)) if is_static(server) else ""
+
+    text = ",".join(map(str, parsed.addresses)) if parsed.file else without_token(server)
+    return text if parsed.token else quotable(text)
 
 
 def report_failure(error: WaypostError, what: str, server: str) -> int:
     """Print an error to stderr and return the matching exit code."""
-    addresses = list[str]()
-    with suppress(WaypostError):  # Any part of a malformed value may be a token.
-        addresses = [quotable(str(each)) for each in parse_connection_string(server).addresses]
-    server = ",".join(addresses)
-
     if is_json_chosen():
         report: dict[str, object] = {
             "code": error.code,
             "message": error.message,
             "retryable": error.retryable,
             "what": redacted(what),
-            "server": server,
+            "server": shown_server(server),
         }
         if isinstance(error, Invalid):
             report["field"] = error.field
@@ -198,7 +207,10 @@ def report_failure(error: WaypostError, what: str, server: str) -> int:
             report["retry_after"] = error.retry_after
         click.echo(visible_json(json.dumps({"error": report})), err=True)
     else:
+        addresses = list[str]()
+        with suppress(WaypostError):  # Any part of a malformed value may be a token.
+            addresses = [quotable(str(each)) for each in parse_connection_string(server).addresses]
         is_named = all(address in error.message for address in addresses)
-        where = "" if is_named else f" at {server}"
+        where = "" if is_named else f" at {','.join(addresses)}"
         warn(with_cause(f"Cannot {what}{where}", error.message))
     return exit_code_of(error)

@@ -7,7 +7,6 @@ import msgspec
 
 import waypost
 from waypost._base.protocol.access.connection_string import is_static, parse_connection_string
-from waypost._base.protocol.access.credentials import quotable
 from waypost._base.protocol.access.identities import OPERATOR, Whoami, grants_text
 from waypost._base.protocol.access.trust_rules import rule_name_of
 from waypost._base.protocol.native.wire import Inspect
@@ -51,8 +50,7 @@ async def whoami(registry: waypost.Registry) -> None:
         "expires_in_ms": None,
         "namespace": namespace.name if namespace.is_known else None,
         "namespace_source": namespace.source,
-        # An address at which no node has responded may be a misplaced token.
-        "registry": shown_server(server) if caller else quotable(shown_server(server)),
+        "registry": shown_server(server),
         "error": None if error is None else {"code": error.code, "message": error.message},
     }
     if caller is not None:

@@ -1,6 +1,7 @@
 """A faulty token is described correctly, and no typo makes an error quote one."""
 
 import base64
+import json
 import random
 import socket
 import uuid
@@ -13,7 +14,7 @@ import waypost
 from tests.unit.security.leaks import MALFORMED, OWN_TOKEN, reveals
 from waypost._base.protocol.access.credentials import quotable, validate_token
 from waypost._base.protocol.access.identities import token_of
-from waypost._cli.client_commands import report_failure
+from waypost._cli.client_commands import report_failure, shown_server
 from waypost._cli.main import run
 from waypost._client.link.failover import unreachable
 from waypost._client.link.login import _read_jwt
@@ -72,6 +73,7 @@ def test_no_error_quotes_a_misplaced_token(
         for address in text, f"@{file}":
             report_failure(waypost.Unavailable(errors_of(address)), "connect", address)
             assert not reveals(capsys.readouterr().err, secret), text
+            assert not reveals(shown_server(address), secret), text
 
 
 @pytest.mark.slow
@@ -98,10 +100,59 @@ def test_no_command_quotes_a_misplaced_token(
 
 @pytest.mark.parametrize(
     "text",
-    ["waypost-node12.prod.example.com:8300", "3f2c8a105b7e:1", "[2001:db8::1]:1", "/run/My_app/a"],
+    [
+        "waypost-node12.prod.example.com:8300",
+        "3f2c8a105b7e:1",
+        "[2001:db8::1]:1",
+        "/run/My_app/a",
+        "k8s-prod-waypost.example.com",
+        "WaypostProd01.corp",
+        "internal-waypost-1234567890.eu-west-1.elb.amazonaws.com",
+        "waypost-0a1b2c3d4e5f6789.elb.eu-west-1.amazonaws.com",
+    ],
 )
 def test_ordinary_hosts_and_paths_are_quoted(text: str) -> None:
     assert quotable(text) == text
+
+
+@pytest.mark.parametrize("form", ["{}:8300", "{}.de", "static:orders={}:80"])
+@pytest.mark.parametrize("kind", ["uuid", "hex"])
+def test_host_like_a_token_is_accepted_but_not_quoted(form: str, kind: str) -> None:
+    host = KINDS[kind](random.Random(form))[:36]
+
+    connect_options(form.format(host), cache_dir=None)
+
+    assert not reveals(errors_of(form.format(host)) + shown_server(form.format(host)), host)
+
+
+def test_host_after_a_valid_token_is_quoted() -> None:
+    address = f"{uuid.uuid4()}:8300"
+
+    assert address in errors_of(f"{OWN_TOKEN}@{address}#{'0' * 32}")
+    assert shown_server(f"{OWN_TOKEN}@{address}/prod") == f"{address}/prod"
+
+
+@pytest.mark.slow
+def test_host_that_resolves_is_quoted(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    resolve = socket.getaddrinfo
+    monkeypatch.setattr(socket, "getaddrinfo", lambda _, *a, **k: resolve("127.0.0.1", *a, **k))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"{uuid.uuid4()}:{closed.getsockname()[1]}"
+        monkeypatch.setattr("sys.argv", ["waypost", "status", "--json", f"--server={address}/qa"])
+
+        assert run() == 3
+
+    error = json.loads(capsys.readouterr().err)["error"]
+    assert error["server"] == f"{address}/qa"
+    assert address in error["message"]
+
+
+@pytest.mark.parametrize("text", ["127.0.0.1:1/prod", "waypost://a,b", "@/missing/orders.token"])
+def test_server_is_shown_as_it_was_written(text: str) -> None:
+    assert shown_server(text) == text
 
 
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ from waypost._base.net.silence import silence_timeout
 from waypost._base.os.forks import after_fork
 from waypost._base.protocol.access.addresses import Address
 from waypost._base.protocol.access.connection_string import ConnectionString, add_advice
+from waypost._base.protocol.access.credentials import note_real_host
 from waypost._base.protocol.missing_sites import MissingSites
 from waypost._base.protocol.native import wire
 from waypost._base.protocol.native.frames import FrameReader, encode_frame
@@ -543,6 +544,7 @@ async def open_connection(
 
     try:
         addresses = await server_names().resolve(address.host)
+        note_real_host(address.host)
         has_token = bool(
             registry and registry.token and not is_own_operator(registry.token, addresses)
         )

@@ -47,7 +47,7 @@ def parse_addresses(text: str) -> tuple[Address, ...]:
     """
     rest = text.strip()
     # A text that may contain a token must neither be quoted in an error nor be looked up in DNS.
-    has_random_word = any(is_random(word.replace(".", "")) for word in re.split(r"[\s,/#:]", rest))
+    has_random_word = any(is_random(word) for word in re.split(r"[\s,/#]", rest))
     if "@" in rest or redacted(rest) != rest or has_random_word:
         raise Invalid(
             "The address contains a user name or a token. Use 'host:port', or the entire "

@@ -33,6 +33,7 @@ from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT, Address, pa
 from waypost._base.protocol.access.credentials import (
     fault_of_secret,
     is_random,
+    note_real_host,
     quotable,
     validate_token,
     without_misplaced_secret,
@@ -250,6 +251,8 @@ def _load(text: str) -> ConnectionString:
 
 def quotable_path(file: Path) -> str:
     """Return a path from a connection string for an error. One that exists is not a secret."""
+    if os.path.lexists(file):
+        return str(file)
     if file.parent.name and os.path.lexists(file.parent):
         return str(file.parent / quotable(file.name))
     return quotable(str(file))
@@ -346,6 +349,10 @@ def _parse(text: str) -> ConnectionString:
         addresses, namespace = match.groups()
 
     parsed = parse_addresses(addresses)
+    if token:
+        for address in parsed:
+            note_real_host(address.host)
+
     try:
         namespace = namespace and validate_namespace(namespace)
     except Invalid:

@@ -62,8 +62,10 @@ _RANDOM_CHARS: Final = 43  # The number of base-62 digits needed for 256 bits.
 _CHECKSUM_CHARS: Final = 6  # The number of base-62 digits needed for a CRC-32.
 _HEX: Final = re.compile(r"[0-9a-f]+")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]{16,}={0,2}")
-# A name that people write, such as "waypost-node12" or "Registry_2".
-_PLAIN_NAME: Final = r"(?:(?:[A-Z]?[a-z]++|[A-Z]++)?\d{0,5}+(?:[_-]|$))+"
+# A part of a name between dashes, such as "WaypostProd01", "k8s" or the id of a load balancer.
+_NAME_PART: Final = (
+    r"(?:[A-Z]?[a-z]++|[A-Z]++)?(?:[A-Z][a-z]{2,}+)*\d{0,5}|[a-z0-9]{1,4}|[0-9a-f]{1,16}"
+)
 # Hexadecimal digits that are neither part of a longer path nor a fingerprint after "#".
 _BARE_HEX: Final = r"(?<![\w/\\.#-])[0-9A-Fa-f-]+(?![\w/\\-]|\.\w)"
 
@@ -139,23 +141,37 @@ def without_misplaced_secret(text: str) -> str:
     return re.sub(_BARE_HEX, lambda word: "..." if is_random(word[0]) else word[0], text)
 
 
+# The hosts that look like secrets but are known to be none. Few processes have any.
+_real_hosts: Final = set[str]()
+
+
+def note_real_host(host: str) -> None:
+    """Let ``quotable`` show a host that resolves, or that follows a valid token."""
+    if quotable(host) != host:
+        _real_hosts.add(host)
+
+
 def quotable(text: str) -> str:
     """Return a host or a path from a connection string, with "..." for all that may be a secret.
 
     A typo can move a token there, and can damage it beyond recognition. This function therefore
-    recognizes what is harmless instead: short words, and names that people write.
+    recognizes what is harmless instead: real hosts, short words, and names that people write.
     """
 
     def shown(run: re.Match[str]) -> str:
         # Base64 contains slashes, so one doubtful word hides its neighbors too.
-        return run[0] if all(map(_is_harmless, re.split(r"[+/=]", run[0]))) else "..."
+        is_harmless = run[0] in _real_hosts or all(map(_is_harmless, re.split(r"[+/=]", run[0])))
+        return run[0] if is_harmless else "..."
 
-    return re.sub(r"[\w+/=-]+", shown, text)
+    hosts = [rf"{re.escape(host)}(?![\w.-])" for host in tuple(_real_hosts)]
+    return re.sub("|".join([*hosts, r"[\w+/=-]+"]), shown, text)
 
 
 def _is_harmless(word: str) -> bool:
-    chars_max = 7 if _has_both_cases(word) else 12  # Docker's host names have 12 digits.
-    return len(word) <= chars_max or bool(re.fullmatch(_PLAIN_NAME, word) and not is_random(word))
+    if len(word) <= (7 if _has_both_cases(word) else 12):  # Docker's host names have 12 digits.
+        return True
+    has_secret = any(map(is_random, re.findall(r"[0-9A-Fa-f-]+", word)))
+    return not has_secret and all(re.fullmatch(_NAME_PART, part) for part in re.split("[_-]", word))
 
 
 def _has_both_cases(text: str) -> bool:
