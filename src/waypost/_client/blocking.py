@@ -33,7 +33,6 @@ from waypost._client.provider.check import Check
 from waypost._client.provider.desired_state import RegistrationState
 from waypost._client.provider.registration import Registration, note_crash, request_of
 from waypost._client.registry import GRACE_DEFAULT_S, TTL_DEFAULT_S, Registry, core_of
-from waypost._client.settings.arguments import explains_mtls
 from waypost.errors import Rejected, Unavailable, WaypostError
 from waypost.model import Health, Instance, Record, Revision, ServiceName, Source, WatchEvent
 
@@ -396,7 +395,6 @@ class BlockingRegistry:
 
     # Registering instances
 
-    @explains_mtls
     def register(
         self,
         service: ServiceName,

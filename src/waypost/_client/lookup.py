@@ -16,7 +16,7 @@ import asyncio
 import time
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import msgspec
 
@@ -60,11 +60,6 @@ class ResolveResult(msgspec.Struct, frozen=True, gc=False):
     def instances(self) -> tuple[Instance, ...]:
         """The matching instances, without their health."""
         return tuple(record.instance for record in self.records)
-
-    if not TYPE_CHECKING:  # Type checkers would otherwise accept a loop over the result.
-
-        def __iter__(self):
-            raise TypeError("A ResolveResult is not iterable. Use its .instances or .records.")
 
 
 class Lookup:

@@ -63,7 +63,6 @@ from waypost._client.provider.registration import (
 from waypost._client.rollouts import follow
 from waypost._client.settings.arguments import (
     CONSISTENCIES,
-    explains_mtls,
     query_of,
     validate_choice,
     validate_duration_ms,
@@ -137,7 +136,6 @@ class Registry:
 
     # Registering instances
 
-    @explains_mtls
     def register(
         self,
         service: ServiceName,

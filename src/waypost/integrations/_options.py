@@ -8,7 +8,6 @@ from waypost._base.protocol.routing.readiness import REASONS, is_readiness_url
 from waypost._client.lifecycle.settings import given, hook_key
 from waypost._client.provider.check import Check, validate_checks
 from waypost._client.settings.arguments import (
-    refuse_mtls_option,
     validate_choice,
     validate_own_meta,
     validate_tags,
@@ -123,7 +122,11 @@ def effective_options(name: str, options: HookOptions) -> dict[str, Any]:
 
 
 def reject_unknown_hook_options(service: str | None, options: HookOptions) -> None:
-    refuse_mtls_option(service, options)
+    if "mtls" in options:  # It needs a proxy, which only ``waypost run`` starts.
+        raise TypeError(
+            "There is no option 'mtls'. Remove it, and start the server with "
+            f"'waypost run {service or 'NAME'} --mtls -- COMMAND', which also works with a hook."
+        )
     reject_unknown_options(options, HookOptions.__annotations__)
 
 

@@ -5,7 +5,6 @@ from typing import Any, Self
 
 from waypost._base.os.safe_logging import SafeLogger
 from waypost._client.provider.check import Check
-from waypost._client.settings.arguments import explains_mtls
 from waypost.model import validate_service
 from waypost.simple._registry import ServiceRegistry
 from waypost.simple._urls import split_url
@@ -21,7 +20,6 @@ class ServiceProvider:
         url: The base URL of the provider.
     """
 
-    @explains_mtls
     def __init__(
         self,
         name: str,

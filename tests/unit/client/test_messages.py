@@ -16,7 +16,6 @@ from waypost._base.os.renewable import Renewable
 from waypost._base.protocol.access.identities import Grants, sha256_of
 from waypost._base.protocol.native import wire
 from waypost._cli.main import run
-from waypost._client.blocking import BlockingRegistry
 from waypost._client.registry import core_of
 
 pytestmark = pytest.mark.slow
@@ -90,8 +89,7 @@ async def test_replacement_of_a_cached_result_is_logged(
     async with waypost.connect(admin, cache_dir=None) as registry:
         await registry.register("orders", port=1, host="127.0.0.1", ttl=0)
     async with waypost.connect(shop, cache_dir=tmp_path / "cache") as registry:
-        with pytest.raises(TypeError, match=r"\.instances"):
-            list(await registry.resolve("orders"))  # type: ignore[call-overload]
+        assert (await registry.resolve("orders")).instances
 
     async with waypost.connect(shop, cache_dir=tmp_path / "cache") as registry:
         core = core_of(registry)
@@ -122,9 +120,6 @@ def test_repaired_file_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixtur
         lambda **more: waypost.wsgi.registered(print, "orders", **more),
         lambda **more: waypost.gunicorn.registered("orders", **more),
         lambda **more: waypost.instrument("orders", **more),
-        lambda **more: waypost.Registry.register(None, "orders", port=1, **more),
-        lambda **more: BlockingRegistry.register(None, "orders", port=1, **more),
-        lambda **more: waypost.ServiceProvider("orders", "http://127.0.0.1:1", **more),
     ],
 )
 def test_mtls_option_names_the_command(register: Callable[..., object]) -> None:

@@ -4,8 +4,7 @@ Without them, a wrong type would fail deep inside the client or when the registr
 request, and a string would be accepted as a list of its characters.
 """
 
-from collections.abc import Callable, Iterable, Mapping
-from functools import wraps
+from collections.abc import Iterable, Mapping
 from math import isfinite
 from numbers import Real
 from types import NoneType
@@ -94,26 +93,6 @@ def validate_own_meta(meta: Mapping[str, str] | None) -> dict[str, str]:
     if not isinstance(meta, InboundMeta):
         refuse_mtls_key(copy)
     return copy
-
-
-def refuse_mtls_option(service: object, options: Iterable[str]) -> None:
-    """Raise ``TypeError`` for ``mtls=``, which needs a proxy that only ``waypost run`` starts."""
-    if "mtls" in options:
-        raise TypeError(
-            "There is no option 'mtls'. Remove it, and start the server with "
-            f"'waypost run {service or 'NAME'} --mtls -- COMMAND', which also works with a hook."
-        )
-
-
-def explains_mtls[**P, R](method: Callable[P, R]) -> Callable[P, R]:
-    """Apply ``refuse_mtls_option`` to a method whose first argument is the name of a service."""
-
-    @wraps(method)
-    def call(*args: P.args, **kwargs: P.kwargs) -> R:
-        refuse_mtls_option(args[1] if len(args) > 1 else "", kwargs)
-        return method(*args, **kwargs)
-
-    return call
 
 
 def validate_ports(ports: Mapping[str, int] | None) -> dict[str, int]:
