@@ -30,7 +30,7 @@ from waypost._client.link.connection import NodeConnection
 from waypost._client.link.request_sender import RequestSender
 from waypost._client.link.write_sender import WriteSender
 from waypost._client.provider.desired_state import error_of
-from waypost._client.provider.registration import Registration, drain_to_stop
+from waypost._client.provider.registration import Registration, drain_to_stop, withdraw
 from waypost._client.provider.session import ClientSession
 from waypost._client.settings.options import ConnectOptions
 from waypost.errors import TimedOut, WaypostError
@@ -228,6 +228,7 @@ def open_core(
 
 async def _drained(registration: Registration, deadline: float) -> None:
     try:
-        await drain_to_stop(registration, deadline)
+        if not await withdraw(registration):
+            await drain_to_stop(registration, deadline)
     except WaypostError as error:  # A failed drain must not prevent deregistration.
         log.warning("Could not drain %s. %s", registration.instance.id, error)

@@ -11,11 +11,14 @@ import pytest
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.secured import administer, allow, connection_string_for
-from tests.support.waiting import wait_until
+from tests.support.waiting import TIMEOUT_S, wait_until
 from waypost._base.os.renewable import Renewable
 from waypost._base.protocol.access.identities import Grants, sha256_of
 from waypost._base.protocol.native import wire
 from waypost._cli.main import run
+from waypost._client.link.connection import NodeConnection
+from waypost._client.provider.command_sender import CommandSender
+from waypost._client.provider.registration import refusal_of, withdraw
 from waypost._client.registry import core_of
 
 pytestmark = pytest.mark.slow
@@ -80,6 +83,39 @@ async def test_denied_registration_is_logged_when_it_succeeds(
 
         await administer(node, "allow", "shop", Grants(register=("orders",)), replaces=True)
         await warned(caplog, "o1 is registered now")
+
+
+@pytest.mark.parametrize("may_register", [(), ("web",)], ids=["nothing", "another service"])
+async def test_denied_instance_is_neither_drained_nor_called_registered(
+    node: LocalServer,
+    may_register: tuple[str, ...],
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(NodeConnection, "local_host", "192.0.2.1")  # The node seems remote.
+    web = connection_string_for(node, await allow(node, "web", register=may_register))
+    async with waypost.connect(web, cache_dir=None, timeout=0.3) as registry:
+        registration = await registry.register("orders", port=1, host="127.0.0.1")
+        await wait_until(lambda: refusal_of(registration) is not None, "the node has refused it")
+        core_of(registry).session.timeout_s = TIMEOUT_S
+        await core_of(registry).close(drain=1)
+
+    assert registration.state == "left"
+    assert "Could not drain" not in caplog.text
+    assert "loopback" not in caplog.text
+
+
+async def test_instance_with_an_unknown_outcome_is_not_withdrawn(
+    node: LocalServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(CommandSender, "_on_outcome", lambda *_: None)  # The response is lost.
+    orders = connection_string_for(node, await allow(node, "orders"))
+    async with waypost.connect(orders, cache_dir=None, timeout=0.3) as registry:
+        registration = await registry.register("orders", port=1, host="127.0.0.1")
+        await wait_until(lambda: node.node.catalog.service("orders"), "the node has stored it")
+
+        assert not await withdraw(registration)
+        assert registration.state == "pending"
 
 
 async def test_replacement_of_a_cached_result_is_logged(

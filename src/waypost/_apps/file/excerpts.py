@@ -33,7 +33,8 @@ _FRAME: Final = re.compile(
 
 # Matches most error messages, and the line in which `waypost run` names a wrong port.
 _ERROR: Final = re.compile(
-    r"(?:Error|Exception)\b|\b(?i:error|fatal|panic)\b|is not registered yet"
+    r"(?:Error|Exception)\b|\b(?i:error|fatal|panic)\b"
+    r"|is not registered yet|could not be registered"
 )
 
 

@@ -28,7 +28,7 @@ from waypost._client.lifecycle.ready_port import ReadyPort
 from waypost._client.lifecycle.registrar import Registrar
 from waypost._client.lifecycle.server import Ending, Events, Server
 from waypost._client.lifecycle.settings import WARN_S
-from waypost._client.provider.registration import Registration, drain_to_stop
+from waypost._client.provider.registration import Registration, drain_to_stop, withdraw
 from waypost._client.registry import Registry
 from waypost.errors import Invalid, WaypostError
 
@@ -53,7 +53,7 @@ async def drain(server: Server, events: Events, registrar: Registrar, stop_began
     """Perform the three steps. ``stop_began_s`` is the monotonic time at which the stop began."""
     settings = server.settings
     registration = registrar.registration
-    if registration is not None:
+    if registration is not None and not await withdraw(registration):
         assert registrar.core is not None
         is_last = await _stop_new_calls(
             server, events, registrar.core, registration, settings.confirm_s

@@ -240,6 +240,7 @@ class Registrar:
             return
 
         request = request_of(Registry(core).register(**arguments))
+        request.logs_refusal = False
 
         predecessor = self.predecessor
         self.predecessor = None

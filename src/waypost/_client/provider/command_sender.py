@@ -302,7 +302,7 @@ class CommandSender:
         # The registry does not apply a denied write. If the instance is leaving and was never
         # registered, there is then nothing to deregister, and its registration ends here.
         self._desired_state.failed(due, had_no_effect=was_denied)
-        if due.desired.has_ended:
+        if was_denied or due.desired.has_ended:
             self._on_progress()
 
     # Events of the connection

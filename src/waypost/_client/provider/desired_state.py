@@ -145,6 +145,11 @@ class DesiredInstance:
         return self.instance.service, self.instance.id
 
     @property
+    def may_be_registered(self) -> bool:
+        """False if it is certain that the registry has never stored the instance."""
+        return self.has_been_sent or self.instance.incarnation != 0
+
+    @property
     def has_ended(self) -> bool:
         return self.state in ("left", "superseded", "refused")
 

@@ -211,7 +211,7 @@ def _global_ipv6_addresses() -> list[str]:
 def warn_about_loopback(host: str, port: int) -> None:
     """Log that an instance is out of the reach of the other machines that use its registry."""
     log.warning(
-        "Port %d is registered at the loopback address %s, so other machines cannot reach it. "
+        "The instance on port %d has the loopback address %s, so other machines cannot reach it. "
         "Listen on 0.0.0.0, or on an address that they can reach and pass it as the host.",
         port,
         host,

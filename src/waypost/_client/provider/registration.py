@@ -262,6 +262,11 @@ def refusal_of(registration: Registration) -> WaypostError | None:
     return registration._session.refusal(registration._desired)  # pyright: ignore[reportPrivateUsage]
 
 
+async def withdraw(registration: Registration) -> bool:
+    """End a registration that was never stored, or else return False. For internal use only."""
+    return await registration._session.withdraw(registration._desired)  # pyright: ignore[reportPrivateUsage]
+
+
 def note_crash(registration: Registration, crash: str) -> None:
     """Make an instance's deregistration report a crash. For internal use only."""
     registration._desired.crash = crash  # pyright: ignore[reportPrivateUsage]
@@ -378,6 +383,9 @@ class RegistrationRequest:
         self._instance = instance
         self._has_default_id = id is None
 
+        # False if the caller reports the registry's refusals itself.
+        self.logs_refusal = True
+
         # The desired state of the instance, once it has been added to the session.
         self._desired: DesiredInstance | None = None
 
@@ -440,12 +448,13 @@ class RegistrationRequest:
         except Unavailable as error:
             if not self._allows_background:
                 raise
-            log.warning(
-                "%s is not registered yet, and the client will keep retrying. %s",
-                desired.instance.id,
-                error,
-            )
-            has_warned = True
+            if self.logs_refusal or session.refusal(desired) is None:
+                log.warning(
+                    "%s is not registered yet, and the client will keep retrying. %s",
+                    desired.instance.id,
+                    error,
+                )
+                has_warned = True
 
         if has_warned:
             session.log_acknowledgment(desired, "%s is registered now.")

@@ -156,8 +156,8 @@ class ClientSession:
 
         # Only an instance that the registry has never seen gets a new id. If the host of any other
         # instance changes, it keeps its id, so that one write replaces the old address.
-        may_be_registered = desired.has_been_sent or instance.incarnation != 0
-        if desired.has_default_id and not may_be_registered and instance.host != HOST_TO_FIND:
+        is_new = not desired.may_be_registered
+        if desired.has_default_id and is_new and instance.host != HOST_TO_FIND:
             instance_id = default_id(instance)
             if self.desired_state.find(instance.service, instance_id) is None:
                 self.desired_state.change_id(desired, instance_id)
@@ -252,6 +252,19 @@ class ClientSession:
         self._notify_waiters()
         self._sender.push()
 
+    async def withdraw(self, desired: DesiredInstance) -> bool:
+        """End a registration that the registry has certainly never stored, or else return False."""
+        # A refused registration is retried often, and only the response shows its outcome.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self.timeout_s):
+                while desired.in_flight and desired.in_flight.is_first and self.refusal(desired):
+                    await self._changed.wait()
+
+        if desired.may_be_registered:
+            return False
+        self.leave(desired)
+        return True
+
     async def ended(self, desired: DesiredInstance) -> WaypostError | None:
         """Wait until a registration ends, and return the error that ended it, if any."""
         while not desired.has_ended:
@@ -316,6 +329,8 @@ class ClientSession:
     async def _verify(self, desired: DesiredInstance) -> None:
         while desired.state == "pending":
             await self._changed.wait()
+        if desired.state != "registered":
+            return
 
         instance = desired.instance
         connection = self._sender.connection

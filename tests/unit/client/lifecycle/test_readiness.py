@@ -1,5 +1,6 @@
 """The readiness port of a server with a hook in code."""
 
+import asyncio
 import logging
 import socket
 from collections.abc import AsyncIterator
@@ -224,3 +225,15 @@ async def test_registration_is_logged_once(caplog: pytest.LogCaptureFixture) -> 
         )
 
     assert caplog.text.count("Waypost registered") == 1
+
+
+async def test_refused_server_is_advised_once_and_not_drained(
+    secured: LocalServer, caplog: pytest.LogCaptureFixture
+) -> None:
+    registry = connection_string_for(secured, await allow(secured, "billing"))
+    async with hooked_server(registry) as server:
+        await waits_as(server, "refused")
+        await asyncio.to_thread(server.leave, drain=True)
+
+    assert "Could not drain" not in caplog.text
+    assert caplog.text.count("An admin can grant it") == 1
