@@ -174,3 +174,19 @@ def test_refused_token_is_told_its_fault(token: str, fault: str) -> None:
 def test_empty_connection_file_is_called_empty(tmp_path: Path) -> None:
     (tmp_path / "token").touch()
     assert "is empty" in errors_of(f"@{tmp_path / 'token'}")
+
+
+@pytest.mark.parametrize(
+    ("form", "fault"),
+    [
+        ("{}", "a token but no address"),
+        ("{}#" + "0" * 32, "a token but no address"),
+        ("https://{}@127.0.0.1:8501", "a scheme such as https://"),
+        ("{}@@127.0.0.1:1", "more than one '@'"),
+    ],
+)
+def test_malformed_string_with_a_good_token_is_told_its_fault(form: str, fault: str) -> None:
+    error = errors_of(form.format(OWN_TOKEN))
+
+    assert fault in error
+    assert not reveals(error, OWN_TOKEN)

@@ -29,7 +29,12 @@ import msgspec
 
 from waypost._base.connection_files import ADDRESS_VARIABLE, read_connection_file
 from waypost._base.os.concealed import clearing_locals, conceal, reveal
-from waypost._base.protocol.access.addresses import ADDRESS_DEFAULT, Address, parse_addresses
+from waypost._base.protocol.access.addresses import (
+    ADDRESS_DEFAULT,
+    PORT_DEFAULT,
+    Address,
+    parse_addresses,
+)
 from waypost._base.protocol.access.credentials import (
     fault_of_secret,
     is_random,
@@ -299,6 +304,18 @@ def _split_credential(text: str) -> tuple[str, Path | None, str]:
     if credential.startswith(_JWT):
         return "", Path(credential.removeprefix(_JWT)), rest
 
+    if "://" in credential:
+        raise Invalid(
+            "The connection string starts with a scheme such as https://. Remove it, and use the "
+            f"registry's native port ({PORT_DEFAULT} by default).",
+            field="address",
+        )
+    if "@" in credential:
+        raise Invalid(
+            "The connection string has more than one '@'. Use the form "
+            "'TOKEN@HOST:PORT#FINGERPRINT'.",
+            field="address",
+        )
     if at:
         try:
             validate_token(credential)
@@ -310,7 +327,7 @@ def _split_credential(text: str) -> tuple[str, Path | None, str]:
             ) from None
         return credential, None, rest
 
-    if _SECRET.search(rest):
+    if _SECRET.search(rest) or is_random(rest.partition("#")[0]):
         raise Invalid(
             "The connection string has a token but no address. Copy the entire string, which has "
             "the form 'TOKEN@HOST:PORT#FINGERPRINT'.",
