@@ -9,6 +9,7 @@ from typing import Any
 
 import httpx2
 import pytest
+lazy import consul
 
 from tests.support.nodes import LocalServer
 from tests.support.secured import (
@@ -183,7 +184,7 @@ async def test_access_log_has_logins_refusals_and_key_reads(server: LocalServer)
 
     assert entries["pay", "log-in"] == []
     assert entries["pay", "read-key"] == ["/pay/a"]
-    assert entries["pay", "denied"] == ["PUT /v1/kv/pay/a"]
+    assert entries["pay", "denied"] == ["PUT /v1/kv/pay/a: write the key 'pay/a'"]
     assert entries["anyone", "refused"] == ["127.0.0.1: unauthenticated"]
 
 
@@ -204,7 +205,7 @@ async def test_read_of_keys_outside_the_grants_is_logged_as_denied(server: Local
         "read the keys under 'secret/'",
         "read the keys under 'config/orders/'",
         "read the keys under 'other/'",
-        "GET /v1/kv/secret/a",
+        "GET /v1/kv/secret/a: read the key 'secret/a'",
     ]
 
 
@@ -318,3 +319,41 @@ async def test_connection_follows_token_and_identity_changes(
     await register(web, 200)
     await administer(server, "revoke", "web")
     await register(web, 401)
+
+
+@pytest.mark.needs("consul")
+async def test_refusal_of_a_session_explains_its_placeholder(server: LocalServer) -> None:
+    pay = bearer(await allow(server, "pay"))
+    response = await server.request(
+        "/v1/session/create", 403, method="PUT", headers=pay, json={"TTL": "60s"}
+    )
+
+    assert "Replace PREFIX with" in response.text
+    assert "spelling" not in response.text
+
+
+@pytest.mark.needs("eureka")
+async def test_access_log_names_the_operation_that_eureka_denied(server: LocalServer) -> None:
+    pay = bearer(await allow(server, "pay"))
+    instance = {"app": "ORDERS", "hostName": "o1", "ipAddr": "127.0.0.1", "port": {"$": 1}}
+    body = {"instance": instance | {"dataCenterInfo": {"name": "MyOwn"}}}
+    await server.request("/eureka/apps/ORDERS", 403, method="POST", headers=pay, json=body)
+
+    entries = {(e["by"], e["what"]): e["about"] for e in await audit_log(server, wire.ACCESS_LOG)}
+
+    assert entries["pay", "denied"] == ["POST /eureka/apps/ORDERS: register 'orders'"]
+
+
+@pytest.mark.needs("consul")
+async def test_py_consul_sends_a_transaction_with_the_documented_header(
+    server: LocalServer,
+) -> None:
+    write = [{"KV": {"Verb": "set", "Key": "pay/a", "Value": "MQ=="}}]
+    token = await allow(server, "pay", keys=("pay/",))
+    with consul.Consul(*server.host_and_port("http"), token=token) as client:
+        with pytest.raises(consul.ACLPermissionDenied):
+            await asyncio.to_thread(client.txn.put, write)
+
+        client.http.session.headers["X-Consul-Token"] = client.token
+
+        assert (await asyncio.to_thread(client.txn.put, write))["Results"]

@@ -24,6 +24,7 @@ from waypost._compat.nacos.instances import LEASE_MS
 from waypost._compat.nacos.logins import ConnectionLogins
 from waypost._compat.nacos.payloads import InstanceRequest, Message, success
 from waypost._compat.nacos.subscriptions import ConfigSubscription, ServiceSubscription, Subscriber
+from waypost._server.catalog.access.advice import operation_suffix
 from waypost._server.registry.auth.limits import UNFINISHED
 from waypost._server.registry.auth.principals import PROTOCOL, Principal, using_principal
 from waypost._server.registry.writes.errors import unwrap
@@ -301,7 +302,7 @@ class ConnectedClient(GrpcConnection):
             self.client_info.note_refusal(error)
         elif isinstance(error, Denied):
             by = ANYONE if principal is None else principal.identity.name
-            self.client_info.note("denied", kind.__name__, by=by)
+            self.client_info.note("denied", kind.__name__ + operation_suffix(error), by=by)
 
         self.respond(call, payloads.failure(kind, error))
         if kind in _NAMING_WRITES and type(error) in _NODE_ERRORS:

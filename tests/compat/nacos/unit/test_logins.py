@@ -9,10 +9,12 @@ import pytest
 
 from tests.compat.nacos.unit.harness import NacosHarness
 from tests.support.nacos_peer import Peer, payload
-from tests.support.secured import administer, allow, bearer
+from tests.support.secured import administer, allow, bearer, connection_string_for
 from tests.support.waiting import wait_until
 from tests.unit.server.api.direct import mounted_api
 from waypost._base.protocol.access.identities import Grants, sha256_of
+from waypost._base.protocol.native import wire
+from waypost._client.admin import read_audit
 from waypost._compat.nacos import logins
 from waypost._compat.nacos.names import read_name
 from waypost._server.registry.auth import limits
@@ -53,6 +55,19 @@ async def test_client_is_limited_to_its_grants(nacos: NacosHarness):
     for path, routes in api.router.resources.items():
         for method in routes.methods if "/instance" in path else ():
             await nacos.http(f"{method} {path}", 403, **params)
+
+
+@pytest.mark.parametrize("is_secured", [True])
+async def test_access_log_names_the_denied_operation(nacos: NacosHarness):
+    peer = await logged_in(nacos, "web")
+    await peer.register("shop", 1, 403)
+    await nacos.http("POST /v1/ns/instance", 403, **SHOP, accessToken=peer.token)
+
+    chunks = read_audit(connection_string_for(nacos.server), 600_000, wire.ACCESS_LOG)
+    log = b"".join([chunk async for chunk in chunks]).decode()
+
+    assert "InstanceRequest: register 'shop'" in log
+    assert "POST /nacos/v1/ns/instance: register 'shop'" in log
 
 
 @pytest.mark.parametrize("is_secured", [True])

@@ -303,7 +303,7 @@ def test_advice_covers_a_whole_write_and_nothing_else(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["*", "a*", "*/a", "a,b", "--admin", "$(id)", "a' --admin '", "a\n"]
+    "name", ["*", "a*", "*/a", "a --admin", "--admin", "$(id)", "a' --admin '", "a\n"]
 )
 def test_name_from_a_client_never_becomes_a_pattern_or_code(name: str) -> None:
     lookup = denied_lookup(identity(), name, "").message
@@ -342,6 +342,20 @@ def test_only_single_reads_are_offered_without_a_token(grant: Grant, is_offered:
 
     assert "waypost allow NAME --" in message
     assert ("allow anyone" in message) is is_offered
+
+
+@pytest.mark.parametrize("name", ["cfg/a b", "a,b", ".env", "cfg/list[0] (old)"])
+def test_advice_quotes_a_key_with_spaces_or_punctuation(name: str) -> None:
+    message = denied_write(identity(), [PutKey(f"/{name}", b"")], "").message
+
+    assert followed(message, "me", Grants()) == Grants(keys=(name,))
+    assert followed(denied_lookup(identity(), name, "").message, "me", Grants()) == Grants(
+        resolve=("service",)
+    )
+
+
+def test_advice_for_a_lookup_says_that_calls_need_another_grant() -> None:
+    assert "makes calls, use --calls pay instead" in denied_lookup(identity(), "pay", "").message
 
 
 def test_advice_names_the_place_that_defines_the_identity() -> None:

@@ -32,6 +32,7 @@ from waypost._server.api.http_server.tokens import (
     sent_token,
 )
 from waypost._server.api.http_server.validation import sender_of
+from waypost._server.catalog.access.advice import operation_suffix
 from waypost._server.registry.auth.principals import (
     PROTOCOL,
     Principal,
@@ -230,6 +231,7 @@ class ApiDispatcher:
         api = access.api
         started_s = request.awaited_since or perf_counter()
         resource = None
+        operation = ""
         try:
             resource, parameters = api.find(request)
             response = await api.start(request, resource, parameters)
@@ -239,10 +241,11 @@ class ApiDispatcher:
             if not isinstance(error, WaypostError):
                 log.error("A request failed with an unexpected error.", exc_info=error)
             response = api.error_response(error)
+            operation = operation_suffix(error)
 
         api.observe(resource, request.method, response.status_code, started_s)
         if response.status_code == 403 and access.principal is not None:
-            request.client.info.note("denied", f"{request.method} {request.path}")
+            request.client.info.note("denied", f"{request.method} {request.path}{operation}")
 
         if isinstance(response, BufferedResponse):
             request.respond(response)

@@ -46,6 +46,10 @@ _PROGRAM_KEYS: Final = {"resolve": "calls", "keys": "keys", "keys_read": "keys_r
 # A client chooses the names. Any other name could be a wildcard, a list, an option or shell code.
 _PLAIN: Final = re.compile(r"\w[\w./:@=+-]{0,199}")
 
+# A key may also have spaces and the punctuation that stays inert in every shell, even if the
+# quotation marks around the command are copied with it.
+_PLAIN_KEY: Final = re.compile(r"(?!.* -)[\w.][\w./:@=+,#~()\[\]{} -]{0,199}")
+
 _SHOWN_MAX: Final = 64  # The number of grants in one message, which suffices for a transaction.
 
 
@@ -78,6 +82,14 @@ class OperationDenied(Denied):
         self.operation = operation
 
 
+def operation_suffix(error: Exception) -> str:
+    """Return the end of a request's entry in the access log, such as ": register 'a'", or "".
+
+    Some clients hide the text of the error, so an admin can find the operation only there.
+    """
+    return f": {error.operation}" if isinstance(error, OperationDenied) else ""
+
+
 def service_grant(field: Field, service: str) -> Grant:
     """Return the grant for a service, or for all services if the name is empty."""
     return Grant(field, service) if service else Grant(field, "*/", is_prefix=True)
@@ -100,10 +112,15 @@ def denied(
         problem = f"The identity {identity.name!r} lacks permission to {what}."
 
     grants = _distinct(missing)
-    sentences = [problem, _fix(identity, grants, source)]
-    if any(grant.name and not grant.is_prefix for grant in grants if grant.field != "viewer"):
+    fix = _fix(identity, grants, source)
+    sentences = [problem, fix]
+    if re.search(r"--keys(-read)? PREFIX[ '\"]", fix):
+        sentences.append("Replace PREFIX with a folder of the client's keys, such as shop/.")
+
+    named = [g for g in grants if (short_key(g.name) if g.field in _KEY_FIELDS else g.name)]
+    if any(not grant.is_prefix and grant.field != "viewer" for grant in named):
         sentences.append("Check the spelling first, because a mistyped name is refused too.")
-    elif any(grant.field in _KEY_FIELDS and short_key(grant.name) for grant in grants):
+    elif any(grant.field in _KEY_FIELDS for grant in named):
         sentences.append("Check the spelling first, because a mistyped prefix is refused too.")
     return OperationDenied(what, " ".join(sentences))
 
@@ -190,7 +207,7 @@ def _alternative(grants: list[Grant], namespace: str) -> str:
     """Return a sentence about the other grant that would do, or ""."""
     if all(grant.field == "resolve" for grant in grants):
         calls = _options(grants, namespace).replace("--resolve ", "--calls ")
-        return f" To also permit calls, use {calls}."
+        return f" That permits only lookups. If the program makes calls, use {calls} instead."
     if all(grant.or_operate for grant in grants):
         operate = _options([grant._replace(field="operate") for grant in grants], namespace)
         return f" For an operator who does not run the service, use {operate} instead."
@@ -245,7 +262,7 @@ def _pattern(grant: Grant, namespace: str) -> str:
     name = grant.name
     if grant.field in _KEY_FIELDS:
         name = short_key(name)
-        if not (_PLAIN.fullmatch(name) or (grant.is_prefix and not name)):
+        if not (_PLAIN_KEY.fullmatch(name) or (grant.is_prefix and not name)):
             return "PREFIX"
         if name.endswith("/") and not grant.is_prefix:  # As a pattern, it would cover a folder.
             return "PREFIX"
