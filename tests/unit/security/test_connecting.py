@@ -102,7 +102,7 @@ async def test_client_skips_its_address_test_if_the_node_has_no_room(
     async with client_of(connection_string_for(server, await allow(server, "orders"))) as registry:
         await registry.register("orders", port=80)
 
-        await asyncio.gather(*registry._session._verifications)
+        await asyncio.gather(*registry._session._tasks)
 
 
 async def test_closed_connection_does_not_keep_its_tls_state(server: LocalServer) -> None:
