@@ -24,8 +24,9 @@ satisfies it. ``permissions`` authorizes the commands inside a write request.
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final
 
 from waypost._base.protocol.access.identities import (
     Grants,
@@ -109,7 +110,8 @@ def grant_for_request(kind: int, service: ServiceName = "") -> Grant:
     return ADMIN if rule is None else rule.grant(service)
 
 
-class RequestRule(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class RequestRule:
     allows: Callable[[Grants, str], bool]
     grant: Callable[[str], Grant]  # A function that returns the grant to advise for a name.
 

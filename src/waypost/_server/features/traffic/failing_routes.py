@@ -168,8 +168,9 @@ def _urgencies(routes: _Routes, now_s: float) -> dict[str, _Urgency]:
 def _patterns_of(route: str) -> list[str]:
     """Return the route with ``*`` for each of its segments in turn, beginning with the last."""
     segments = route.split("/")
-    is_grpc = not segments[0]  # An HTTP route begins with a method, and a gRPC route with "/".
-    places = [] if is_grpc else reversed(range(1, len(segments)))
+    if not segments[0]:  # An HTTP route begins with a method, and a gRPC route with "/".
+        return []
+    places = reversed(range(1, len(segments)))
     return ["/".join([*segments[:at], "*", *segments[at + 1 :]]) for at in places]
 
 
