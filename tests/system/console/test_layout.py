@@ -20,8 +20,10 @@ LAYOUT_FAULTS = r"""() => {
         .map((each) => `overflows: ${each.outerHTML.slice(0, 200)}`);
     const texts = document.createTreeWalker(document.querySelector("main"), NodeFilter.SHOW_TEXT);
     for (let node; (node = texts.nextNode()); ) {
-        if (!node.parentElement.closest("td")) continue;
-        for (const { 0: word, index } of node.data.matchAll(/\S+/g)) {
+        if (!node.parentElement.closest("th, td")) continue;
+        // Chinese may break at its punctuation.
+        const words = /[^\s\u201c\u201d\u3000-\u303f\uff00-\uffef]+/g;
+        for (const { 0: word, index } of node.data.matchAll(words)) {
             const range = new Range();
             range.setStart(node, index);
             range.setEnd(node, index + word.length);
@@ -58,6 +60,12 @@ def page() -> Iterator[Page]:
         yield browser.new_page()
 
 
+@pytest.fixture(scope="module")
+def chinese_page(page: Page) -> Page:
+    assert page.context.browser
+    return page.context.browser.new_page(locale="zh-CN")
+
+
 def visit(page: Page, url: str, view: str) -> None:
     page.goto("about:blank")  # Otherwise, the previous view would match the selector.
     page.set_viewport_size({"width": 1280, "height": 800})
@@ -72,6 +80,15 @@ def test_page_fits_and_keeps_short_names_whole(page: Page, url: str, view: str) 
     for width in 390, 1280:
         page.set_viewport_size({"width": width, "height": 800})
         assert page.evaluate(LAYOUT_FAULTS) == [], width
+
+
+@pytest.mark.parametrize("view", LONG_VIEWS)
+def test_chinese_page_fits_and_keeps_words_whole(chinese_page: Page, url: str, view: str) -> None:
+    visit(chinese_page, url, view)
+
+    for width in 390, 1280:
+        chinese_page.set_viewport_size({"width": width, "height": 800})
+        assert chinese_page.evaluate(LAYOUT_FAULTS) == [], width
 
 
 def test_link_without_its_parameters_shows_no_placeholder(page: Page, url: str) -> None:

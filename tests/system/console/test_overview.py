@@ -103,6 +103,27 @@ def test_age_of_a_site_is_chinese(page: Page, url: str) -> None:
     expect(page.get_by_role("row", name="west")).to_contain_text("该站点没有响应。10 分钟")
 
 
+def test_silent_agent_and_dead_node_are_chinese(page: Page, url: str) -> None:
+    overview = httpx2.get(f"{url}api/v1/overview", timeout=TIMEOUT_S).json()
+    overview["failures"]["stock"]["output"] = "Agent not live or unreachable"
+    problem = {"kind": "MemberDown", "severity": "critical", "scope": "registry"}
+    overview["status"]["problems"] = [problem | {"message": "Node n2 is down."}]
+    page.route("**/api/v1/overview*", lambda route: route.fulfill(json=overview))
+
+    page.get_by_role("button", name="中文").click()
+
+    expect(notes_of(page, "stock")).to_contain_text("agent 未运行或无法连接")
+    expect(page.locator("#alarm")).to_have_text("有成员没有响应Node n2 is down.")
+
+
+def test_reason_for_a_share_is_chinese(page: Page, url: str) -> None:
+    page.get_by_role("button", name="中文").click()
+
+    page.goto(f"{url}#/service?service=orders")
+
+    expect(page.locator(".split .reasons")).to_contain_text("调用按实例分配。")
+
+
 def test_history_that_does_not_arrive_is_unknown(page: Page) -> None:
     page.route("**/api/v1/history*", lambda route: route.fulfill(body="{"))
 

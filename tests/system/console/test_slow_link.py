@@ -75,6 +75,22 @@ def test_round_trip_of_800_ms_and_slow_cpu_raise_no_alarm(node: ServerThread, pa
         node.submit(stack.aclose()).result()
 
 
+def test_page_has_text_and_requests_modules_before_a_script_runs(
+    node: ServerThread, page: Page
+) -> None:
+    held: list[Route] = []
+    page.route("**/main.js", lambda route: held.append(route))  # noqa: PLW0108
+
+    with page.expect_response("**/chart.js"):  # The module with the longest chain of imports.
+        page.goto(f"http://{node.server.http_address}/", wait_until="commit")
+
+    expect(page.get_by_text("Loading…")).to_be_visible()
+    poll_until(lambda: page.title() and held, "the entry point is held")
+    held.pop().continue_()
+    expect(page.locator(".services")).to_contain_text("orders")
+    expect(page.get_by_text("Loading…")).to_have_count(0)
+
+
 def test_late_node_is_awaited_and_hanging_node_is_reported(node: ServerThread, page: Page) -> None:
     page.clock.install(time=0)
     page.clock.pause_at(1)

@@ -132,6 +132,19 @@ def _packed_library(name: str) -> bytes:
     return gzip.compress(_files("console/vendor")[name], compresslevel=6)
 
 
+@cache
+def _index_page() -> bytes:
+    """Return the console's page, with a preload link for each of its modules.
+
+    Otherwise, a browser learns of a module only from the one that imports it, and each level of
+    imports costs a round trip.
+    """
+    files = _files("console")
+    modules = sorted(name for name in files if name.endswith(".js"))
+    links = "".join(f'<link rel="modulepreload" href="console/{name}">' for name in modules)
+    return files["index.html"].replace(b"</head>", f"{links}</head>".encode())
+
+
 async def page(call: Call) -> Response:
     return await file_response(call.request, call.file)
 
@@ -140,7 +153,7 @@ async def file_response(request: Request, name: str) -> BufferedResponse:
     """Return a file of the console, or its page if ``name`` is empty."""
     name = name or "index.html"
     if name in _files("console"):
-        content = _files("console")[name]
+        content = _index_page() if name == "index.html" else _files("console")[name]
         headers = _HEADERS
     elif name in _files("console/vendor"):
         content = _files("console/vendor")[name]

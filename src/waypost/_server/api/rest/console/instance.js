@@ -5,6 +5,7 @@ import { h, update } from "./dom.js";
 import { coverageText } from "./figures.js";
 import { pageOfChanges } from "./history.js";
 import { addressOf, badge, button, card, confirm, reasonOf, serviceLink, stateOf, table } from "./parts.js";
+import { withReason } from "./reasons.js";
 import { lastCallNote, statusCard, trafficTiles } from "./traffic.js";
 import { t } from "./words.js";
 
@@ -27,7 +28,7 @@ export async function show({ service, id, before }) {
     [t("Check", "检查项"), t("Last output", "最近一次结果")],
     checks.map((each) => [
       [h("div", each.name || each.id), badge(each.status)],
-      h("pre", each.output || each.notes),
+      h("pre", withReason("", each.output) || each.notes),
     ]),
     t("No health checks. The provider reports this instance's health.", "没有健康检查：健康状态由提供者自行上报。"),
   );

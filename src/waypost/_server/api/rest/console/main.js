@@ -16,6 +16,7 @@ import * as keys from "./keys.js";
 import { account, logIn } from "./login.js";
 import * as overviewView from "./overview.js";
 import { button, registryFault } from "./parts.js";
+import { problemTitle } from "./reasons.js";
 import * as search from "./search.js";
 import * as service from "./service.js";
 import * as site from "./site.js";
@@ -91,7 +92,7 @@ function banner() {
   }
   if (status.unready_reason) return [refused, status.unready_reason];
   const failure = registryFault(status);
-  if (failure) return [t("The registry has a problem", "注册中心出现故障"), failure.message];
+  if (failure) return [problemTitle(failure.kind) || t("The registry has a problem", "注册中心出现故障"), failure.message];
   return staleView ? [t("This page is out of date", "此页面已过时"), withOriginal(retrying(drawnMs), t(`(${staleView.message})`, staleView.message))] : [];
 }
 

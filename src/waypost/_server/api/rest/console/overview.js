@@ -21,7 +21,7 @@ import {
   toneOf,
 } from "./parts.js";
 import { programCard } from "./programs.js";
-import { translated } from "./reasons.js";
+import { translated, withReason } from "./reasons.js";
 import { sitesCard } from "./site.js";
 import { phaseOf, splitText } from "./split.js";
 import { routeCard } from "./traffic.js";
@@ -199,7 +199,7 @@ function failureText({ why, output }, health) {
   // The node may repeat its English summary of the service, which the other notes give in Chinese.
   if (isChinese() && why === health.why) return "";
   const [chinese, rest] = translated(why);
-  return withOriginal(chinese, output || rest);
+  return output ? withReason(chinese, output) : withOriginal(chinese, rest);
 }
 
 function instanceNote(health, failure) {

@@ -31,6 +31,19 @@ const PHRASES = new Map([
   ["It comes from a backup, and the service has a heard instance", "它来自备份，而该服务已有在线实例"],
   ["It has been silent for the hold time", "失联时间已达到保留时限"],
 
+  // The outputs that deadlines.py gives to a silent check.
+  ["Agent not live or unreachable", "agent 未运行或无法连接"],
+
+  // `_why_share` in rollouts/explanations.py.
+  ["It has no usable instance.", "它没有可用实例。"],
+  ["No version with a share of the split has a usable instance.", "分流中有份额的版本都没有可用实例。"],
+  ["No accepted version has a usable instance.", "已接受的版本都没有可用实例。"],
+  ["A rejected version gets calls only if no other version has a usable instance.", "只有其他版本都没有可用实例时，被拒绝的版本才会接收调用。"],
+  ["A canary never gets more than its share of the healthy instances.", "金丝雀的份额不会超过它在健康实例中的占比。"],
+  ["Its instances are suspect, and another version has healthy ones.", "它的实例疑似失联，而另一个版本有健康的实例。"],
+  ["The accepted versions share the remaining calls.", "其余调用由已接受的版本分担。"],
+  ["Calls follow the instances.", "调用按实例分配。"],
+
   // The link to another site.
   ["The link has not connected yet.", "链路尚未连通。"],
   ["The site is not responding.", "该站点没有响应。"],
@@ -47,6 +60,10 @@ const PATTERNS = [
   [/^crashed: (.+)$/, (how) => after("已崩溃", how)],
   [/^exited with code (\d+)$/, (code) => [`退出码 ${code}`]],
   [/^was killed by signal (\w+)$/, (signal) => [`被信号 ${signal} 终止`]],
+  [/^TTL expired after ([\d.]+) s without a report\.(?: Last output: (.*))?$/s, (seconds, last = "") => [`TTL 已过期：${seconds} 秒内没有上报${last && "，上次输出："}`, last]],
+  [/^The split gives it ([\d.]+%)\.$/, (share) => [`分流给它的份额为 ${share}。`]],
+  [/^It gets more than its step of ([\d.]+%), because old instances have gone\.$/, (step) => [`旧实例已减少，因此它的份额超过了当前步骤的 ${step}。`]],
+  [/^Step (\d+) of its rollout allows ([\d.]+%)\.$/, (step, share) => [`发布的第 ${step} 步允许 ${share}。`]],
   [/^The site's node (.+) has lost quorum\.$/, (node) => [`该站点的节点 ${node} 已失去多数派。`]],
 ];
 
@@ -116,8 +133,11 @@ const PROBLEMS = {
   UpgradeUnfinished: "升级尚未完成",
 };
 
+/** Returns the Chinese title of a kind of problem, or nothing in English. */
+export const problemTitle = (kind) => isChinese() && PROBLEMS[kind];
+
 /** Returns a problem's message. In Chinese, its kind comes first, because only the message has the details. */
 export function problemText({ kind, service, message }) {
-  const headline = isChinese() && PROBLEMS[kind];
+  const headline = problemTitle(kind);
   return withOriginal(headline && (service ? `${headline}：${service}` : headline), message);
 }

@@ -22,6 +22,7 @@ import {
   timeField,
   toneOf,
 } from "./parts.js";
+import { withReason } from "./reasons.js";
 import { spillOverCard } from "./site.js";
 import { rolloutCard, splitCard } from "./split.js";
 import { caveats, charts, consumerCard, rangeChoice, routeCard, statusCard, trafficTiles } from "./traffic.js";
@@ -193,7 +194,7 @@ function instanceCard({ instances, total, uncertain, failures = [], error }, tra
     instanceLink(each),
     uncertain.includes(each.id)
       ? t("history unavailable", "已无记录")
-      : [badge(stateOf(each)), h("span.soft", reasonOf(each)), outputs.get(each.id) && h("pre", outputs.get(each.id))],
+      : [badge(stateOf(each)), h("span.soft", reasonOf(each)), outputs.get(each.id) && h("pre", withReason("", outputs.get(each.id)))],
     each.version && [h(`span.dot.${versionTone(each.version)}`), each.version],
     addressOf(each),
     each.zone,

@@ -4,6 +4,7 @@ import { get, inPath, may, send } from "./api.js";
 import { figureCells, figureHeadings, hidesCalls, latencyText, percentText, sourcesText } from "./figures.js";
 import { h } from "./dom.js";
 import { badge, button, confirm, table } from "./parts.js";
+import { withReason } from "./reasons.js";
 import { durationText, t, withOriginal } from "./words.js";
 
 const pathOf = (service, collection) => `api/v1/${collection}/${inPath(service)}`;
@@ -81,7 +82,7 @@ export function splitCard(split, versions) {
       "div.reasons",
       listed.map(
         ({ name, verdict, is_unmeasured, why }) =>
-          verdict && h("p", `${versionText(name)} `, badge(verdict), is_unmeasured && badge("not_measured"), h("span.soft", why)),
+          verdict && h("p", `${versionText(name)} `, badge(verdict), is_unmeasured && badge("not_measured"), h("span.soft", withReason("", why))),
       ),
     ),
     hasSplit && h("p", badge("split"), splitText(split)),
