@@ -160,6 +160,7 @@ def test_dialog_reads_a_changed_key_again_and_keeps_the_text(
 
     for method, theirs in ("PUT", "theirs"), ("DELETE", "has been deleted"):
         press(row(page, "race/a"), "Edit")
+        expect(dialog).to_be_visible()  # Until the key is read, it has its previous content.
         dialog.locator("textarea").fill(f"after {method}")
         registry.send(method, path, content=b"theirs")
         overrule("Save", "has changed", theirs)
