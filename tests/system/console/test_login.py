@@ -180,7 +180,7 @@ def test_session_follows_grants_and_ends_on_revocation(cluster: Secured, page: P
     expect(page.locator("main")).to_contain_text("view everything")
     cluster.run("allow", "bob", "--resolve", "orders", "--replace", "--anyway")
     page.reload()
-    expect(page.locator("main")).to_contain_text("only an admin or a viewer")
+    expect(page.locator("main")).to_contain_text("waypost allow bob --add --viewer")
     cluster.run("revoke", "bob", "--yes")
     expect(page.locator("main")).to_contain_text("Your session has ended")
     expect(page.locator("header")).not_to_contain_text("bob")
