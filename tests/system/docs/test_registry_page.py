@@ -76,3 +76,11 @@ def test_smallest_example_of_the_readme_works(tmp_path: Path) -> None:
     [commands] = re.findall(r"(?s)```sh\npip install .*?\n(.*?)```", section)
 
     assert "tea" in run_in_shell(commands.splitlines(), tmp_path)
+
+
+def test_readme_reads_a_setting_under_a_lock(tmp_path: Path) -> None:
+    [commands] = re.findall(
+        r"```sh\n([^`]*waypost lock [^`]*)```", (ROOT / "README.md").read_text()
+    )
+
+    assert "20" in run_in_shell(commands.splitlines(), tmp_path)
