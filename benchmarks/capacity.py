@@ -34,8 +34,15 @@ REQUESTS = 1_000
 CLIENTS = 500
 WATCHES = 10
 """The number of watches per client."""
-CHECKS = {"http": 2_000, "https": 500}
-"""The number of checks by scheme. Every HTTPS probe makes a full handshake."""
+CHECKS = (
+    ("HTTP check", 2_000, ""),
+    ("HTTPS check", 500, "X25519MLKEM768" if ssl.OPENSSL_VERSION_INFO >= (3, 5) else "X25519"),
+    ("HTTPS check whose target demands P-384", 500, "P-384"),
+)
+"""The title and number of the checks, and the key exchange of their target if it has TLS.
+
+Every HTTPS probe makes a full handshake. The first key exchange is OpenSSL's default.
+"""
 CHECK_INTERVAL_S = 4
 IDLE_S = 3
 _BATCH = 500
@@ -121,18 +128,25 @@ async def _watches(figures: Figures, server: Server) -> None:
                 await asyncio.gather(*(watch.ready() for watch in watches))
 
 
-async def _checks(figures: Figures, scheme: str, count: int) -> None:
+async def _checks(figures: Figures, title: str, count: int, key_exchange: str) -> None:
     """Serve the target of ``count`` checks. The node verifies the certificate of an HTTPS one."""
     with servers.Processes() as processes:
         certificate, key = processes.certificate()
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        tls.load_cert_chain(certificate, key)
+        tls = None
+        if key_exchange:
+            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            tls.load_cert_chain(certificate, key)
+            tls.set_groups(key_exchange)
         target = await asyncio.get_running_loop().create_server(
-            checks.Target, "127.0.0.1", 0, backlog=count, ssl=tls if scheme == "https" else None
+            checks.Target, "127.0.0.1", 0, backlog=count, ssl=tls
         )
+        scheme = "https" if tls else "http"
         url = f"{scheme}://127.0.0.1:{target.sockets[0].getsockname()[1]}/0"
-        with contextlib.closing(target), mock.patch.dict(os.environ, SSL_CERT_FILE=certificate):
-            await asyncio.to_thread(_probes, figures, scheme.upper(), url, count)
+
+        # The node gets OpenSSL's default settings. A system's own may add a costly key share.
+        environment = {"SSL_CERT_FILE": certificate, "OPENSSL_CONF": os.devnull}
+        with contextlib.closing(target), mock.patch.dict(os.environ, environment):
+            await asyncio.to_thread(_probes, figures, title, url, count)
 
 
 def _probes(figures: Figures, title: str, url: str, count: int) -> None:
@@ -148,12 +162,18 @@ def _probes(figures: Figures, title: str, url: str, count: int) -> None:
             )
 
         # The few HTTPS checks would show the buffers of their handshakes, not their own memory.
-        with _memory(figures if title == "HTTP" else {}, "HTTP check", pid, count):
+        with _memory(figures if url.startswith("http:") else {}, title, pid, count):
             _register_in_batches(server, count, ttl=0, checks=[check])
             time.sleep(CHECK_INTERVAL_S)
         wait_for(all_pass, "the checks to pass")
-        with _cpu(figures, f"per probe of an {title} check", pid, count):
-            time.sleep(CHECK_INTERVAL_S)
+
+        # Count the probes, because a busy node sends fewer than one per check and interval.
+        probes_before = checks.Target.completed
+        before_ns = processor_ns(pid)
+        time.sleep(CHECK_INTERVAL_S)
+        used_ns = processor_ns(pid) - before_ns
+        probes = checks.Target.completed - probes_before
+        figures[f"CPU per probe of an {title}, µs"] = used_ns / 1000 / probes
         assert all_pass()
 
 
@@ -163,8 +183,8 @@ def measure() -> Figures:
     _requests(figures)
     with servers.waypost(PYTHON, 1) as server:
         uvloop.run(_watches(figures, server))
-    for scheme, count in CHECKS.items():
-        uvloop.run(_checks(figures, scheme, count))
+    for title, count, key_exchange in CHECKS:
+        uvloop.run(_checks(figures, title, count, key_exchange))
     return figures
 
 

@@ -134,8 +134,8 @@ class Bench(Processes):
         """The CPU time of all commands so far."""
         self.admin = self.program = ""
         """The connection strings of an admin and of an ordinary program."""
-        self._environment = {"HOME": str(self.directory), "TERM": "xterm", "LANG": "C.UTF-8"}
-        self._environment["PATH"] = f"{Path(python).parent}:{os.environ['PATH']}"
+        self.environment = {"HOME": str(self.directory), "TERM": "xterm", "LANG": "C.UTF-8"}
+        self.environment["PATH"] = f"{Path(python).parent}:{os.environ['PATH']}"
 
     def write(self, name: str, text: str) -> None:
         (self.directory / name).write_text(text)
@@ -143,7 +143,7 @@ class Bench(Processes):
     def popen(self, line: str, **streams: Any) -> subprocess.Popen[bytes]:
         """Start a shell's command line, with the program's ``WAYPOST`` unless it sets another."""
         streams = {"stdin": subprocess.DEVNULL, "stdout": self._log, "stderr": self._log} | streams
-        environment = self._environment | ({"WAYPOST": self.program} if self.program else {})
+        environment = self.environment | ({"WAYPOST": self.program} if self.program else {})
         process = subprocess.Popen(
             f"exec env {line}", shell=True, cwd=self.directory, env=environment, **streams
         )

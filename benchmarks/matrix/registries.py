@@ -2,11 +2,13 @@
 
 import itertools
 import json
+import os
 import shutil
 import subprocess
 import time
 from collections.abc import Iterator
 from functools import partial
+from pathlib import Path
 
 from benchmarks.deployed import servers
 from benchmarks.etcd import base64_of
@@ -21,8 +23,23 @@ _CHECKS = {
 }
 
 
+def _accepted_connections() -> int:
+    """Return the number of TCP connections that this network namespace has accepted."""
+    lines = Path("/proc/net/snmp").read_text().splitlines()
+    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+    return int(values[names.index("PassiveOpens")])
+
+
+def _wait_for_probes(count: int) -> None:
+    """Count the probes by their connections, because a busy node sends fewer in an interval."""
+    total = _accepted_connections() + count
+    until(lambda: _accepted_connections() >= total, 0.01)
+
+
 def checks(bench: Bench, size: int) -> Iterator[Row]:
-    """N health checks over TCP, HTTP and HTTPS."""
+    """N health checks over TCP, HTTP and HTTPS, with OpenSSL's default settings."""
+    # A system's settings may prefer a key exchange that costs more than the rest of a probe.
+    bench.environment["OPENSSL_CONF"] = os.devnull
     bench.serve(bench.nginx_line(), PORT)
     node = bench.node()
     for kind, fields in _CHECKS.items():
@@ -34,7 +51,7 @@ def checks(bench: Bench, size: int) -> Iterator[Row]:
             until(lambda: node.usable() == size, 0.5)
 
         yield Row(f"{kind}, a new check until it passes", add, [node.pid], size, is_step=True)
-        wait = partial(time.sleep, CHECK_INTERVAL_S)
+        wait = partial(_wait_for_probes, size)
         yield Row(f"{kind}, a probe", wait, [node.pid], size, is_step=True)
         node.register(
             {"op": "deregister", "service": each["service"], "id": each["id"]} for each in items
