@@ -13,7 +13,7 @@ keys      puts, watches and a lock on three nodes, compared with etcd (requires 
 capacity  the CPU time and memory of an instance, a request, a watch and a check on a secured node
 etcd      one node compared with etcd (requires the Debian packages etcd-server, wrk and gcc)
 cluster   three nodes compared with a three-member etcd cluster (same requirements)
-failover  the write outage after the leader fails, compared with etcd
+failover  the write outage after a client's node fails, compared with etcd
 idle      the CPU time of an idle secured client, in the client and in the node
 tls       a secured cluster under a handshake flood, a node failure and a revocation
           (with --against, the CPU time per request with and without TLS)

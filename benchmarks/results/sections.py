@@ -163,12 +163,7 @@ def _balancing(rounds: int) -> Pages:
 
 
 def _failover(rounds: int) -> Pages:
-    results, counts = {}, []
-    for name, engine in {"Raft": "raft", "Paxos": "paxos", _etcd_name(): "etcd"}.items():
-        results[name], sent, failed = failover.measure(engine, rounds, ETCD)
-        counts.append(f"{failed:,} of {sent:,} with {name}")
-    table, _ = format_table(Table("Write outage, ms", results, {}))
-    return {RESULTS: f"{table}\n\nFailed writes: {', '.join(counts)}."}
+    return {RESULTS: failover.compare(ETCD, _etcd_name(), rounds)[0]}
 
 
 def _overload(rounds: int) -> Pages:
