@@ -37,7 +37,9 @@ WATCHED: Final = "bench-watch"
 _ID_MAX: Final = 0xFFFF_FFFF
 """The largest frame id. Frame ids are unsigned 32-bit integers."""
 _VERSION: Final = b"v%08d"
-_NOTICES: Final = frozenset((wire.GOING, wire.MOVED, wire.SUPERSEDED, wire.NODES, wire.LEADING))
+_NOTICES: Final = frozenset(
+    (wire.GOING, wire.MOVED, wire.SUPERSEDED, wire.NODES, wire.LEADING, wire.PROMPT)
+)
 """The frames that a node can send at any time, and that respond to no request."""
 
 NextRequest = Callable[[], tuple[int, bytes, int]]

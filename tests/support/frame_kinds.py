@@ -26,5 +26,6 @@ _LATER_REQUESTS = (
     wire.READ_KEYS,
     wire.WRITE_KEYS,
     wire.WATCH_KEYS,
+    wire.CONTACT,
 )
 REQUEST_KINDS = sorted(k for k in FRAME_KINDS.values() if k < wire.WELCOME or k in _LATER_REQUESTS)

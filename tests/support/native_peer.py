@@ -52,6 +52,7 @@ RESPONSES = {
     wire.READ_KEYS: {wire.PIECE},
     wire.WRITE_KEYS: {wire.OUTCOMES},
     wire.WATCH_KEYS: {wire.KEY_CHANGES},
+    wire.CONTACT: {wire.PIECE},
     wire.PING: {wire.PONG},
 }
 """The kinds of frames with which a node may respond to each request, besides FAULT."""
@@ -141,7 +142,7 @@ class Peer:
                         raise EOFError
                     self._unread = self._frames.feed(chunk)
                 kind, frame_id, body = self._unread.pop(0)
-                is_routine = kind in (wire.PING, wire.GOING, wire.LEADING)
+                is_routine = kind in (wire.PING, wire.GOING, wire.LEADING, wire.PROMPT)
                 if not (self.responds_to_pings and is_routine):
                     return kind, frame_id, body
                 if kind == wire.PING:

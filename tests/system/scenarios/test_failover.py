@@ -1,26 +1,32 @@
-"""A client leaves a failed leader early, and leaves no other node sooner because of that."""
+"""A client soon leaves a node that the cluster has lost, and stays with any other node."""
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Node, Program
-from waypost._base.protocol.native.admin_wire import ClusterRequest
-from waypost._client.admin import request_cluster
+from waypost._base.protocol.native import wire
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
+from waypost._server.api.native import handler
+from waypost._server.api.native.requester import Requester
 from waypost._server.cluster.client_counts import ClientRebalance
+from waypost.errors import LockBusy
 
 pytestmark = pytest.mark.virtual_time
 
 # Each client decides alone, so a few with evenly spread writes behave like thousands.
 CROWD = int(os.environ.get("WAYPOST_TEST_CROWD", "10"))
+
+OUTAGE_S = 0.7  # The longest wait for a write while its client leaves a failed node.
 
 
 class Writers(Program):
@@ -35,10 +41,10 @@ class Writers(Program):
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
         for number in range(self._count):
-            client = await waypost.connect(self._registry, cache_dir=None).__aenter__()
-            entry = await client.register("orders", host=self.ip, port=9000 + number)
+            self._client = await waypost.connect(self._registry, cache_dir=None).__aenter__()
+            entry = await self._client.register("orders", host=self.ip, port=9000 + number)
             self.registrations.append(entry)
-        self._tasks = [asyncio.create_task(self._write(number)) for number in range(self._count)]
+        self.tasks = [asyncio.create_task(self._write(number)) for number in range(self._count)]
         yield
 
     async def _write(self, number: int) -> None:
@@ -49,6 +55,29 @@ class Writers(Program):
             began_s = self.world.elapsed_s
             await entry.set_health("passing", str(began_s))
             self.slowest_s = max(self.slowest_s, self.world.elapsed_s - began_s)
+
+
+class BusyClient(Writers):
+    """A provider that also holds a lock, creates keys, and gets a steady flow of responses."""
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[None]:
+        self.key_count = 0
+        async with super()._running(), self._client.lock("turn") as self.lock:
+            self.tasks += map(asyncio.create_task, (self._read(), self._create_keys()))
+            yield
+
+    async def _read(self) -> None:
+        while True:
+            await asyncio.sleep(0.03)
+            await self._client.status()
+
+    async def _create_keys(self) -> None:
+        """Create keys. A repeated creation would raise ``KeyChanged``, and so end this task."""
+        while True:
+            await asyncio.sleep(0.1)
+            await self._client.put_key(f"made/{self.key_count}", "", revision=0)
+            self.key_count += 1
 
 
 class Scene:
@@ -73,8 +102,10 @@ class Scene:
         monkeypatch.setattr(Channel, "_spread", lambda *_: None)
         monkeypatch.setattr(ClientRebalance, "due", lambda *_: [])
 
-    async def start(self, node: Node, count: int = 1, interval_s: float = 0.1) -> Writers:
-        writers = Writers(self.deployment.operator_at(node), count, interval_s)
+    async def start[W: Writers](
+        self, node: Node, count: int = 1, interval_s: float = 0.1, client: type[W] = Writers
+    ) -> W:
+        writers = client(self.deployment.operator_at(node), count, interval_s)
         await writers.start()
         await advance(2)
         self.opened = self.moves = 0
@@ -83,6 +114,13 @@ class Scene:
     async def pause(self, program: Program, seconds: float) -> None:
         with self.deployment.paused(program):
             await advance(seconds)
+
+    def failed(self, node: Node, fault: str, client: Program) -> AbstractContextManager[None]:
+        if fault == "pause":
+            return self.deployment.paused(node)
+        if fault == "isolation":
+            return self.deployment.isolated(node)
+        return self.link(node, client, *self.deployment.nodes)
 
     @contextmanager
     def link(self, one: Program, *others: Program, **options: Any) -> Iterator[None]:
@@ -113,33 +151,86 @@ async def test_provider_leaves_a_failed_leader_and_is_never_suspect(
             await advance(0.02)
             assert [each.instances("orders") for each in followers] == [listed, listed]
 
-    is_paused = fault == "pause"
-    with deployment.paused(leader) if is_paused else scene.link(leader, writers, *followers):
+    with scene.failed(leader, fault, writers):
         await watch(11)
     await watch(4)
 
     assert len(listed) == 1
-    assert writers.slowest_s < 0.8
+    assert writers.slowest_s < OUTAGE_S
     assert (scene.opened, scene.moves) == (1, 1)
     assert writers.registrations[0].state == "registered"
 
 
-async def test_client_learns_that_its_node_has_become_the_leader(scene: Scene) -> None:
+@pytest.mark.parametrize(
+    ("engine", "role", "fault"),
+    [
+        ("raft", "follower", "pause"),
+        ("paxos", "follower", "partition"),
+        ("raft", "follower", "isolation"),
+        ("raft", "leader", "isolation"),
+        ("etcd", "follower", "pause"),
+        ("etcd", "follower", "isolation"),
+    ],
+)
+async def test_busy_client_leaves_a_lost_node_with_its_lock_and_writes_once(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch, engine: str, role: str, fault: str
+) -> None:
+    await deployment.start_cluster(engine=engine)
+    await advance(2)
+    scene = Scene(deployment, monkeypatch)
+    node = deployment.leader if role == "leader" else deployment.followers[0]
+    writers = await scene.start(node, client=BusyClient)
+
+    with scene.failed(node, fault, writers):
+        await advance(1.5)
+    await advance(1)  # The node now passes on the writes that it still has.
+
+    assert 0.3 < writers.slowest_s < OUTAGE_S
+    assert (scene.opened, scene.moves) == (1, 1)
+    assert writers.registrations[0].state == "registered"
+    writers.lock.check()
+    assert writers.key_count > 30
+    assert not any(task.done() for task in writers.tasks)
+
+
+async def test_first_lookup_does_not_wait_for_a_frozen_follower(scene: Scene) -> None:
     deployment = scene.deployment
     node = deployment.followers[0]
-    writers = await scene.start(node, interval_s=0.5)
-    await request_cluster(deployment.operator_at(node), ClusterRequest("transfer", node.name))
-    await advance(2)
-    assert deployment.leader is node
-    writers.slowest_s = 0
+    await deployment.deploy("orders", replicas=1)
 
-    await scene.pause(node, 3)
+    async with waypost.connect(deployment.operator_at(node), cache_dir=None) as client:
+        await client.status()
+        await advance(4)  # The connection becomes idle.
+        began_s = deployment.world.elapsed_s
+        with deployment.paused(node):
+            await client.service("orders").ready()
+
+    assert 0.4 < deployment.world.elapsed_s - began_s < OUTAGE_S
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+async def test_beside_older_nodes_a_client_leaves_only_a_leader_early(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, role: str
+) -> None:
+    deployment = scene.deployment
+    node = deployment.leader if role == "leader" else deployment.followers[0]
+    welcome = handler._welcome
+
+    def welcome_of_1_2(requester: Requester, hello: wire.Hello) -> wire.Welcome:
+        if requester.node.name == node.name:
+            return welcome(requester, hello)
+        return replace(welcome(requester, hello), knows_contact=False, is_prompt=False)
+
+    monkeypatch.setattr(handler, "_welcome", welcome_of_1_2)
+    writers = await scene.start(node)
+
+    await scene.pause(node, 2.6)
 
     assert scene.moves == 1
-    assert 0 < writers.slowest_s < 0.8
+    assert writers.slowest_s < OUTAGE_S if role == "leader" else 1.8 < writers.slowest_s < 2.6
 
 
-async def test_slow_write_does_not_make_a_client_leave_a_node_that_answers(scene: Scene) -> None:
+async def test_client_stays_while_no_node_has_a_quorum(scene: Scene) -> None:
     leader, followers = scene.deployment.leader, scene.deployment.followers
     writers = await scene.start(leader)
 
@@ -148,7 +239,19 @@ async def test_slow_write_does_not_make_a_client_leave_a_node_that_answers(scene
     await advance(3)
 
     assert writers.slowest_s > 0.55
-    assert (scene.opened, scene.moves) == (0, 0)
+    assert (scene.opened, scene.moves) == (1, 0)
+
+
+async def test_long_request_causes_no_connection(scene: Scene) -> None:
+    node = scene.deployment.followers[0]
+    await scene.start(node, client=BusyClient)
+
+    async with waypost.connect(scene.deployment.operator_at(node), cache_dir=None) as client:
+        with pytest.raises(LockBusy):
+            async with client.lock("turn", wait=3):
+                pass
+
+    assert (scene.opened, scene.moves) == (1, 1)  # This is the waiter's first connection.
 
 
 async def test_client_of_a_follower_stays_during_an_election(scene: Scene) -> None:
@@ -160,13 +263,16 @@ async def test_client_of_a_follower_stays_during_an_election(scene: Scene) -> No
     assert (scene.opened, scene.moves) == (0, 0)
 
 
-async def test_round_trip_of_100_ms_causes_no_connection(scene: Scene) -> None:
-    writers = await scene.start(scene.deployment.leader)
+@pytest.mark.parametrize(("round_trip_s", "role"), [(0.1, "leader"), (0.8, "follower")])
+async def test_distance_causes_no_connection(scene: Scene, round_trip_s: float, role: str) -> None:
+    deployment = scene.deployment
+    node = deployment.leader if role == "leader" else deployment.followers[0]
+    writers = await scene.start(node)
 
-    with scene.link(writers, *scene.deployment.nodes, delay_s=0.05):
+    with scene.link(writers, *deployment.nodes, delay_s=round_trip_s / 2):
         await advance(15)
 
-    assert writers.slowest_s > 0.1
+    assert writers.slowest_s > round_trip_s
     assert (scene.opened, scene.moves) == (0, 0)
 
 
@@ -220,19 +326,17 @@ async def test_client_with_a_single_node_waits_for_it(
     assert (scene.opened, scene.moves) == (0, 0)
 
 
-async def test_clients_stay_with_a_slow_node_that_has_just_lost_the_lead(scene: Scene) -> None:
-    deployment = scene.deployment
-    node, successor = deployment.leader, deployment.followers[0]
-    writers = await scene.start(node, CROWD, interval_s=0.2)
+async def test_client_leaves_an_overloaded_leader_that_has_lost_its_peers(scene: Scene) -> None:
+    leader = scene.deployment.leader
+    writers = await scene.start(leader)
 
-    # The pause begins before a periodic check would report the new role.
-    await request_cluster(deployment.operator_at(node), ClusterRequest("transfer", successor.name))
-    await advance(0.1)
-    await scene.pause(node, 1.5)
-    await advance(1)
+    leader.server.node.ticker._prompt_from_s = math.inf
+    await advance(0.5)
+    with scene.deployment.isolated(leader):
+        await advance(1.5)
 
-    assert writers.slowest_s > 1
-    assert (scene.opened, scene.moves) == (0, 0)
+    assert 0.9 < writers.slowest_s < 1.3
+    assert (scene.opened, scene.moves) == (1, 1)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

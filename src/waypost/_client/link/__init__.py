@@ -3,8 +3,8 @@
 The *channel* (``channel``) keeps one ``connection`` to a node for as long as the client is open.
 A failover takes this path:
 
-1. The connection breaks, or ``liveness`` finds that the node hangs, or ``retry`` that its errors
-   last, or the node asks its clients to leave.
+1. The connection breaks, or ``liveness`` finds that the node hangs or has lost its peers, or
+   ``retry`` that its errors last, or the node asks its clients to leave.
 2. If the connection is gone, ``failover`` chooses the next address and the delay, and
    ``parallel_attempts`` connects. If it is still open, ``node_search`` first connects to another
    node, and the old connection closes afterwards.

@@ -156,7 +156,7 @@ class Channel:
         self._old_connections: set[NodeConnection] = set()
 
         # A future that is done from a call of `leave` until that has been handled. Its result is
-        # `if_replaced`.
+        # `if_lost`.
         self._leave_request: asyncio.Future[bool] = self._loop.create_future()
 
         self._spread_timer: asyncio.TimerHandle | None = None
@@ -310,14 +310,14 @@ class Channel:
 
     # Controlling the background task
 
-    def leave(self, *, if_replaced: bool = False) -> None:
+    def leave(self, *, if_lost: bool = False) -> None:
         """Request a failover to another node, if one is available.
 
         This is called if the node is stopping or silent, or if requests to it keep failing. With
-        ``if_replaced``, the client leaves only a late leader that the other nodes have replaced.
+        ``if_lost``, the client leaves a late node only if the cluster has lost contact with it.
         """
         if not self._leave_request.done():
-            self._leave_request.set_result(if_replaced)
+            self._leave_request.set_result(if_lost)
 
     def suspend(self, why: str) -> None:
         """Drop the connection, and stay disconnected until ``resume`` is called."""
@@ -416,7 +416,7 @@ class Channel:
 
                 if self._leave_request.result() and not connection.is_going_away:
                     self._leave_request = self._loop.create_future()
-                    successor = await self.node_search.replace_leader(connection)
+                    successor = await self.node_search.replace_if_lost(connection)
                     if successor is None:
                         continue
                 else:
@@ -469,7 +469,7 @@ class Channel:
         self._leave_request = self._loop.create_future()
         connection.on_going = self.leave
         connection.on_silent = self.leave
-        connection.on_late = partial(self.leave, if_replaced=True)
+        connection.on_late = partial(self.leave, if_lost=True)
         connection.on_nodes = partial(self._learn_nodes, connection)
 
         self._failover.moved(connection.address)

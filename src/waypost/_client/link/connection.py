@@ -8,7 +8,8 @@ Writes can outlive a connection, and ``write_sender`` retries them. ``request`` 
 ``UNDER_WAY_MAX`` requests in flight.
 
 A periodic check pings a quiet node. If the node stays silent, the check first calls ``on_silent``,
-so that the client can try another node, and later closes the connection. ``liveness`` decides when.
+so that the client can try another node, and later closes the connection. While a request waits, the
+check also questions the node, which can lead to ``on_late``. ``liveness`` decides when.
 """
 
 import asyncio
@@ -23,6 +24,7 @@ from waypost._base.decoding import UNDECODABLE
 from waypost._base.installation import __version__
 from waypost._base.net.host_names import server_names
 from waypost._base.net.os_errors import failure_reason
+from waypost._base.net.round_trip import round_trip_s
 from waypost._base.net.silence import silence_timeout
 from waypost._base.os.forks import after_fork
 from waypost._base.protocol.access.addresses import Address
@@ -84,6 +86,10 @@ _EVENTS: Final = frozenset(
     )
 )
 _ACKNOWLEDGMENTS: Final = frozenset((wire.PONG, wire.SEEN))
+
+# The frames whose wait does not make the client question its node: those without a response, and
+# the questions themselves.
+_NOT_TIMED: Final = _ACKNOWLEDGMENTS | {wire.UNWATCH, wire.CHOICE, wire.PING, wire.CONTACT}
 
 # A callback for watch events, which receives the frame kind, the watch id and the body.
 FrameHandler = Callable[[int, int, bytes], None]
@@ -179,6 +185,7 @@ class NodeConnection(asyncio.Protocol):
         self._liveness = Liveness(self.opened_at)
         self._check_timer: asyncio.TimerHandle | None = None
         self._late_since: float | None = None  # Limits ``on_late`` to one call for each silence.
+        self._contact: asyncio.Future[bytes] | None = None  # The unanswered CONTACT, if any.
         self._is_retiring = False
         self._why = ""  # Why the connection is closing or closed, or "" before that.
 
@@ -223,19 +230,14 @@ class NodeConnection(asyncio.Protocol):
         if kind == wire.DRAIN:
             self._drains.add(future)
             future.add_done_callback(self._drains.discard)
-        self._send_request(kind, request_id, body)
+        self.send_frame(kind, request_id, body)
         return future
 
     def send_write(self, write_id: int, body: bytes, kind: int = wire.WRITE) -> None:
         """Send a write request. The response is passed to the ``on_written`` callback."""
         if self.is_open:
             self._write_ids.add(write_id)
-            self._send_request(kind, write_id, body)
-
-    def _send_request(self, kind: int, frame_id: int, body: bytes) -> None:
-        self.send_frame(kind, frame_id, body)
-        if self._liveness.note_request(self._loop.time()):
-            self._schedule_check()
+            self.send_frame(kind, write_id, body)
 
     def send_frame(self, kind: int, frame_id: int, body: bytes = b"") -> None:
         """Queue a frame for sending, or drop it if the connection is closed."""
@@ -244,6 +246,8 @@ class NodeConnection(asyncio.Protocol):
             self._schedule_flush()
             if kind not in _ACKNOWLEDGMENTS:
                 self._expect_data()
+            if kind not in _NOT_TIMED and self._liveness.note_request(frame_id, self._loop.time()):
+                self._schedule_check()
 
     # State and closing
 
@@ -263,8 +267,18 @@ class NodeConnection(asyncio.Protocol):
 
     @property
     def is_late(self) -> bool:
-        """Whether the node was the leader, and has left a request and a ping unanswered."""
+        """Whether a request has waited, and the node has ignored a ping or has lost its peers."""
         return self._liveness.is_late(self._loop.time())
+
+    @property
+    def is_leader(self) -> bool:
+        """Whether the node has last reported that it leads and is prompt."""
+        return self._liveness.is_leader
+
+    @property
+    def round_trip_s(self) -> float:
+        """The network's round-trip time at the last question, or 0 if it is unknown."""
+        return self._liveness.round_trip_s
 
     @property
     def last_contact_at(self) -> float:
@@ -373,6 +387,9 @@ class NodeConnection(asyncio.Protocol):
     # Receiving
 
     def _handle_frame(self, kind: int, frame_id: int, body: bytes) -> None:
+        if kind != wire.PING:  # The node chooses the ids of its pings.
+            self._liveness.waiting_since.pop(frame_id, None)
+
         if kind in _EVENTS:
             self.on_event(kind, frame_id, body)
         elif kind == wire.KEY_CHANGES:
@@ -392,6 +409,8 @@ class NodeConnection(asyncio.Protocol):
             self.on_going()
         elif kind == wire.NODES:
             self.on_nodes(wire.decode_nodes(body))
+        elif kind == wire.PROMPT:
+            self._liveness.is_prompt = wire.decode_flag(body)
         elif kind == wire.LEADING:
             self._liveness.is_leader = wire.decode_flag(body)
         elif kind == wire.MOVED:
@@ -472,17 +491,38 @@ class NodeConnection(asyncio.Protocol):
             return
         if self.is_silent:
             self.on_silent()
-        elif self.is_late and self._late_since != self.last_contact_at:
+        elif liveness.ignores_question(now) and self._late_since != self.last_contact_at:
             self._late_since = self.last_contact_at
             self.on_late()
 
-        if not self._requests and not self._write_ids:
+        if liveness.needs_question(now):
+            self._question(now)
+        elif not (self._requests or self._write_ids or liveness.waiting_since):
             liveness.become_idle_if_safe(self.lease_ms)
 
         if liveness.needs_ping(now, self.lease_ms):
             liveness.last_ping_at = now
             self.send_frame(wire.PING, 0)
         self._schedule_check()
+
+    def _question(self, now: float) -> None:
+        """Test whether the node responds, and ask it whether it still reaches its peers."""
+        liveness = self._liveness
+        liveness.note_question(now)
+        if self._transport is not None:
+            liveness.round_trip_s = round_trip_s(self._transport.get_extra_info("socket"))
+
+        liveness.last_ping_at = now
+        self.send_frame(wire.PING, 0)
+        if self.welcome.knows_contact and self._contact is None:
+            self._contact = self.start_request(wire.CONTACT, wire.encode(self.welcome.node))
+            self._contact.add_done_callback(self._take_contact)
+
+    def _take_contact(self, response: asyncio.Future[bytes]) -> None:
+        self._contact = None
+        is_lost = response.exception() is None and response.result() == wire.encode(True)
+        if is_lost and self._liveness.note_stranded(self._loop.time()):
+            self.on_late()
 
     def _schedule_check(self) -> None:
         if self._check_timer is not None:

@@ -13,11 +13,12 @@ process wakes up less often. If the last data arrives at 0 s, these are the time
     2 s     4.5 s   The client considers the node silent, and looks for another one.
     5 s     7.5 s   The client considers the node dead, and closes the connection.
 
-A request to the leader does not wait that long. If nothing arrives for 0.25 s, the client sends a
-ping, and after 0.5 s, ``is_late`` becomes true. That is too soon to tell a busy node from a failed
-one, so the client only asks another node whether the leader has been replaced (see
-``node_search``). Nobody could answer such a question about a follower, so a follower is never late.
-Neither is a leader that has reported that it is overloaded.
+A request does not wait that long. After 0.2 s without its response, the client questions the node:
+it sends a ping, and asks whether the node still reaches its peers. A node that is only working on a
+long request passes this test. The node is *late* if it says no, or sends nothing for another
+0.25 s. That is too soon to tell a busy node from a failed one, so the client only asks another node
+whether the cluster has lost this one (see ``node_search``). A node that has reported that it is
+overloaded is questioned later, and its silence does not make it late.
 
 The client's own process can stall too, and then does not read the node's data. The time by which a
 periodic check runs late therefore does not count as silence.
@@ -34,13 +35,23 @@ from waypost._base.protocol.native import wire
 # after one interval, and allows one more for the response.
 SILENT_PINGS: Final = 2
 
-# A request to the leader causes a ping after this many ping intervals. The leader has at least as
-# long again to respond. Together, that is enough for an election.
+# The client questions its node after a request has waited for this many ping intervals.
+QUESTION_PINGS: Final = 0.2
+
+# The same for an overloaded node. Most of its requests wait, and each question adds to its load.
+OVERLOADED_QUESTION_PINGS: Final = 0.5
+
+# The node has at least this many ping intervals to respond to the question. Together with
+# `QUESTION_PINGS`, that is enough for an election.
 LATE_PINGS: Final = 0.25
 
-# The leader may take this many times as long for that ping as for its slowest recent response, so
-# that the clients of a busy or distant leader do not load the other nodes with their questions.
+# It may take this many times as long as the round trip and as its slowest recent response, so that
+# the clients of a busy or distant node do not load the other nodes with their questions.
 SLOW_FACTOR: Final = 2
+
+# How long a node is late after it has said that it has lost its peers. The client acts on only one
+# such report in that time, because without a quorum, every request would cause a handshake.
+STRANDED_S: Final = 2.0
 
 SLOW_MEMORY_S: Final = 20.0  # How long a slow response counts as recent.
 # Every timer is a little late. If that counted as a stall, a check would move its own deadline.
@@ -70,7 +81,17 @@ class Liveness:
         # Whether the client has asked for something since it last received data.
         self.expects_data = False
 
-        self.is_leader = False  # The node's latest report of `Welcome.is_leading`.
+        # The node's latest reports of `Welcome.is_prompt` and `Welcome.is_leading`.
+        self.is_prompt = False
+        self.is_leader = False
+
+        self.round_trip_s = 0.0  # That of the network, or 0 if it is unknown.
+
+        # When each request was sent that has caused neither a response nor a question, by frame id.
+        # The oldest comes first.
+        self.waiting_since: dict[int, float] = {}
+
+        self._knows_its_peers = False  # Whether the node can say if it reaches its peers.
 
         self._ping_ms = wire.PING_MS
         self._deadline_ms = wire.DEADLINE_MS
@@ -83,8 +104,10 @@ class Liveness:
 
         self._check_due_at = 0.0
 
-        # The time of the first request since the last data, moved forward like ``_silent_since``.
+        # The time of the first question since the last data, moved forward like ``_silent_since``.
         self._asked_at: float | None = None
+        self._last_question_at = -math.inf
+        self._stranded_until = -math.inf
         self._slowest_s = 0.0
         self._slowest_at = now
 
@@ -93,7 +116,9 @@ class Liveness:
         self._ping_ms = welcome.ping_ms
         self._deadline_ms = welcome.deadline_ms
         self._check_due_at = now
+        self.is_prompt = welcome.is_prompt
         self.is_leader = welcome.is_leading
+        self._knows_its_peers = welcome.knows_contact and bool(welcome.members)
 
     # Silence
 
@@ -109,14 +134,35 @@ class Liveness:
                 self._slowest_at = now
             self._asked_at = None
 
-    def note_request(self, now: float) -> bool:
+    def note_request(self, frame_id: int, now: float) -> bool:
         """Record a request, and return True if it needs an earlier check than the planned one."""
-        if self._asked_at is not None:
+        if not (self._knows_its_peers or self._should_be_quick):
             return False
+        self.waiting_since.setdefault(frame_id, now)
+        return len(self.waiting_since) == 1 and self._check_due_at > self._question_at
+
+    def needs_question(self, now: float) -> bool:
+        """Return True if a request has waited for so long that the node must be questioned."""
+        return now >= self._question_at
+
+    def note_question(self, now: float) -> None:
+        """Record a question. The requests that have caused it do not cause another one."""
+        self.waiting_since = {
+            frame_id: sent_at
+            for frame_id, sent_at in self.waiting_since.items()
+            if sent_at + self._patience_s > now
+        }
+        self._last_question_at = now
         self._asked_at = now
         if now - self._slowest_at > SLOW_MEMORY_S:
             self._slowest_s = 0.0
-        return self.is_leader and self._check_due_at > self._early_ping_at
+
+    def note_stranded(self, now: float) -> bool:
+        """Record that the node has lost its peers. Return False if it has said so recently."""
+        is_news = now >= self._stranded_until
+        if is_news:
+            self._stranded_until = now + STRANDED_S
+        return is_news
 
     def discount_stall(self, now: float) -> None:
         """Exclude the time by which the current check is late from the node's silence."""
@@ -126,7 +172,10 @@ class Liveness:
             self._asked_at = min(self._asked_at + stalled_s, now)
 
     def is_late(self, now: float) -> bool:
-        """Return True if the leader has responded neither to a request nor to the ping after it."""
+        """Return True if the node has ignored a question, or has just lost its peers."""
+        return self.ignores_question(now) or now < self._stranded_until
+
+    def ignores_question(self, now: float) -> bool:
         return now >= self._late_at
 
     def is_silent(self, now: float) -> bool:
@@ -145,14 +194,27 @@ class Liveness:
         return now - self._silent_since - self._idle_allowance_s
 
     @property
-    def _early_ping_at(self) -> float:
-        if self._asked_at is None or not self.is_leader:
-            return math.inf
-        return self._asked_at + LATE_PINGS * self._ping_s
+    def _should_be_quick(self) -> bool:
+        return self.is_prompt or self.is_leader
+
+    @property
+    def _patience_s(self) -> float:
+        pings = QUESTION_PINGS if self._should_be_quick else OVERLOADED_QUESTION_PINGS
+        return pings * self._ping_s
+
+    @property
+    def _question_at(self) -> float:
+        if self._asked_at is not None:
+            return math.inf  # TCP will deliver the unanswered question.
+        oldest_at = next(iter(self.waiting_since.values()), math.inf)
+        return max(oldest_at, self._last_question_at) + self._patience_s
 
     @property
     def _late_at(self) -> float:
-        return self._early_ping_at + max(LATE_PINGS * self._ping_s, SLOW_FACTOR * self._slowest_s)
+        if self._asked_at is None or not self._should_be_quick:
+            return math.inf
+        usual_s = max(self._slowest_s, self.round_trip_s)
+        return self._asked_at + max(LATE_PINGS * self._ping_s, SLOW_FACTOR * usual_s)
 
     # Busy and idle
 
@@ -183,7 +245,7 @@ class Liveness:
 
     def needs_ping(self, now: float, lease_ms: int) -> bool:
         """Return True if the client should send a ping. ``lease_ms`` is 0 without a session."""
-        if now < min(self._ping_due_at, self._early_ping_at):
+        if now < self._ping_due_at:
             return False
 
         was_last_ping_answered = self.last_received_at >= self.last_ping_at
@@ -204,8 +266,10 @@ class Liveness:
         if self.is_idle:
             self._check_due_at = self._ping_due_at
         else:
-            upcoming = (at for at in (self._early_ping_at, self._late_at) if at > now)
-            self._check_due_at = min(now + self._ping_s / 2, next(upcoming, math.inf))
+            # While the node owes a response, its arrival can make the next question due.
+            step_s = self._patience_s if self.waiting_since else self._ping_s / 2
+            upcoming = [at for at in (self._question_at, self._late_at) if at > now]
+            self._check_due_at = min(now + step_s, *upcoming, math.inf)
         return self._check_due_at
 
     @property

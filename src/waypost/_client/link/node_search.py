@@ -8,8 +8,8 @@ Searches fail for as long as the cluster has no quorum, and their TLS handshakes
 are trying to elect a leader. After a failed search, the client therefore waits longer before each
 further search, and gives up at the first node that has no leader.
 
-A leader that is only late (see ``liveness``) may just be busy. The client leaves it only if another
-node already follows a new leader.
+A node that is only late (see ``liveness``) may just be busy. The client leaves it only if another
+node confirms that the cluster has lost contact with it, and works without it.
 """
 
 import asyncio
@@ -36,12 +36,14 @@ log = SafeLogger("waypost.client")
 # from all reconnecting at the same moment.
 MOVE_WITHIN_S: Final = 0.1
 
-# The pauses before each time that the client asks whether a late leader has been replaced.
-ELECTION_WAITS_S: Final = (0, 0.05, 0.1, 0.2, 0.4)
+# The pauses before each time that the client asks about a late node. The other node first has to
+# probe it, and may have to wait for an election.
+ASKING_WAITS_S: Final = (0, 0.05, 0.05, 0.05, 0.1, 0.1, 0.2, 0.2, 0.25, 0.25)
 
-# The time limit for asking whether a late leader has been replaced, so that the questions do not
-# delay the search after a silence.
-REPLACE_WITHIN_S: Final = 1.25
+# The time limit for asking about a late node, so that the questions do not delay the search after a
+# silence. A distant client gets `_ASKING_ROUND_TRIPS` on top, for the handshakes and one question.
+ASK_WITHIN_S: Final = 1.5
+_ASKING_ROUND_TRIPS: Final = 4
 
 
 class NodeSearch:
@@ -97,25 +99,22 @@ class NodeSearch:
             return None
         return successor
 
-    async def replace_leader(self, current: NodeConnection) -> NodeConnection | None:
-        """Return a connection to a node that follows another leader, while ``current`` is late.
+    async def replace_if_lost(self, current: NodeConnection) -> NodeConnection | None:
+        """Return a connection to another node, if the cluster has lost the late ``current``.
 
         This opens at most one connection, and does not count as a failed search.
         """
-        await asyncio.wait([current.closed], timeout=MOVE_WITHIN_S * self._random())
-        if not (current.is_open and current.is_late):
-            return None
-
         successor = other = None
         try:
             with suppress(WaypostError, TimeoutError):
-                async with asyncio.timeout(REPLACE_WITHIN_S):
+                limit_s = ASK_WITHIN_S + _ASKING_ROUND_TRIPS * current.round_trip_s
+                async with asyncio.timeout(limit_s):
                     other = await self.connect_to_other_node(current)
-                    if await _has_new_leader(other, current):
+                    if await _should_move(current, other):
                         successor = other
         finally:
             if other is not None and successor is None:
-                other.abort("the leader has not been replaced")
+                other.abort("the cluster has not lost the node")
         return successor
 
     async def connect_to_other_node(self, current: NodeConnection) -> NodeConnection:
@@ -175,10 +174,9 @@ class NodeSearch:
                 whys[address] = error.message
                 continue
 
-            lacks_leader = bool(other.welcome.members) and not other.welcome.leader
             if _is_same_node(other, current):
                 other.abort("same node at a different address")
-            elif needs_leader and lacks_leader:
+            elif needs_leader and _lacks_leader(other):
                 other.abort("the node has no leader")
                 whys[address] = "it has no leader"
                 if self._failures > 0:
@@ -190,16 +188,34 @@ class NodeSearch:
         raise Unavailable(f"No other node is available. {failures}".rstrip())
 
 
-async def _has_new_leader(other: NodeConnection, late: NodeConnection) -> bool:
-    """Wait for an election, and return False if there is none or the late leader responds."""
-    for wait_s in ELECTION_WAITS_S:
+async def _should_move(late: NodeConnection, other: NodeConnection) -> bool:
+    """Ask ``other`` until it has lost the late node. Return False if that node recovers first."""
+    for wait_s in ASKING_WAITS_S:
         await asyncio.sleep(wait_s)
-        status = wire.decode_status(await other.request(wire.STATUS))
-        if not late.is_late:
+        if not (late.is_open and late.is_late):
             break
-        if status.leader not in ("", late.welcome.node):
+        # A search would now open the same connection again.
+        if (late.is_silent or late.is_going_away) and not _lacks_leader(other):
             return True
+        if await _has_lost(other, late):
+            return late.is_late
     return False
+
+
+async def _has_lost(other: NodeConnection, late: NodeConnection) -> bool:
+    name = late.welcome.node
+    if other.welcome.knows_contact:
+        return await other.request(wire.CONTACT, wire.encode(name)) == wire.encode(True)
+
+    # A node of 1.2.0 can only show that it follows a new leader.
+    if not late.is_leader:
+        return False
+    status = wire.decode_status(await other.request(wire.STATUS))
+    return status.leader not in ("", name)
+
+
+def _lacks_leader(connection: NodeConnection) -> bool:
+    return bool(connection.welcome.members) and not connection.welcome.leader
 
 
 def _should_finish_drain(current: NodeConnection) -> bool:

@@ -24,6 +24,7 @@ from waypost._server.registry.node import Node
 from waypost._server.runtime.wakeups import wakeups
 from waypost._server.transport import peer_frames
 from waypost._server.transport.peers import Peers
+from waypost.errors import WaypostError
 
 NO_ECHO: Final = 0  # The echo for a peer from which no report has arrived yet.
 
@@ -184,6 +185,17 @@ class PeerHealth:
                 self.send_report(hello.nid)
 
     def send_report(self, nid: int) -> None:
+        self._calls.send_oneway(nid, HEALTH, self._report_for(nid))
+
+    async def probe(self, nid: int) -> bool:
+        """Send a report that the peer has to acknowledge, and return True if it does."""
+        try:
+            await self._calls.call(nid, HEALTH, self._report_for(nid))
+        except WaypostError:
+            return False
+        return True
+
+    def _report_for(self, nid: int) -> bytes:
         writes = self._node.writes
         cluster_ms = writes.cluster_ms(self._clock()) if writes.cluster_clock.is_running else 0
         now_ns = self._clock()
@@ -198,7 +210,7 @@ class PeerHealth:
             echo_ns=self.round_trips.echo_ns(nid, now_ns),
             learners=self._learners_to_introduce(nid),
         )
-        self._calls.send_oneway(nid, HEALTH, peer_frames.encode(report))
+        return peer_frames.encode(report)
 
     def _learners_to_introduce(self, recipient: int) -> dict[int, tuple[str, str]]:
         """Return the names and addresses of the connected learners, if this node is a member."""

@@ -16,6 +16,7 @@ from waypost._consensus.core.epoch import encode_epoch
 from waypost._consensus.storage.snapshots import SnapshotStore
 from waypost._server.cluster.client_counts import ClientCounts
 from waypost._server.cluster.cluster_status import ClusterStatus
+from waypost._server.cluster.contact import PeerContact
 from waypost._server.cluster.log_replication import LOG_FRAMES, LogReplication
 from waypost._server.cluster.member_search import MemberSearch
 from waypost._server.cluster.membership import Membership
@@ -78,6 +79,7 @@ class Cluster:
         self.calls = PeerCalls(self.peers.send, self.name_of, self.peers.round_trip_s)
         self.security = ClusterSecurity(node, engine, self.peers, self.calls)
         self._health = PeerHealth(node, engine, self.peers, self.calls, self._reconnect)
+        self._contact = PeerContact(node, engine, self.peers, self._health)
         self._client_counts = ClientCounts(me, node, engine, self.peers)
         self._status = ClusterStatus(
             me,
@@ -150,6 +152,7 @@ class Cluster:
 
     async def close(self) -> None:
         await cancel_all(self._tasks)
+        await self._contact.close()
         self.calls.close()
         if self._has_handed_over:
             self._client_counts.report(None)  # Tell the peers that this node has stopped.
@@ -223,6 +226,11 @@ class Cluster:
         times_ns = [self.peers.departed_ns.get(name, 0)]
         times_ns += [self.peers.last_contact_ns(nid) for nid in nids]
         return max(times_ns)
+
+    async def is_lost(self, name: str) -> bool:
+        if name == self._me.name:
+            return await self._contact.is_stranded()
+        return self._contact.has_lost(name)
 
     @property
     def serving(self) -> set[str]:

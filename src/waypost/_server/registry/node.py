@@ -50,6 +50,17 @@ class Startup(NamedTuple):
     revision: Revision = 0  # The revision that the node recovered from its data directory.
 
 
+class Promptness(NamedTuple):
+    """Tells the clients whether a short silence of their node suggests a failure.
+
+    The clients of an overloaded node would pass its load on to the other nodes if they all asked
+    them about it.
+    """
+
+    is_prompt: bool = False  # Whether the node has peers, and has not stalled lately.
+    is_leading: bool = False  # Whether it also leads. Clients of 1.2.0 go by this alone.
+
+
 _SECOND_NS: Final = 1_000_000_000
 _STOPPING: Final = "The node is stopping. Use another node, or wait until this node has restarted."
 
@@ -518,14 +529,10 @@ class Node:
         return self.name if status.role == "member" else status.leader
 
     @property
-    def is_prompt_leader(self) -> bool:
-        """Whether this node leads other nodes, and has not stalled lately.
-
-        Only then does a short silence suggest a failure. The clients of an overloaded leader would
-        pass its load on to the other nodes if they all asked them about it.
-        """
+    def promptness(self) -> Promptness:
         status = self.engine.status
-        return status.role == "leader" and len(status.members) > 1 and self.ticker.is_prompt
+        is_prompt = self.ticker.is_prompt and status.members != (self.name,)
+        return Promptness(is_prompt, is_leading=is_prompt and status.role == "leader")
 
     @property
     def is_coordinator(self) -> bool:

@@ -167,6 +167,10 @@ class PeerNodes(PeerChannels, Protocol):
         """Return the time of the last message from the named node, or 0 if there was none."""
         ...
 
+    async def is_lost(self, name: str) -> bool:
+        """Return True if the cluster has lost contact with a node, which may be this one."""
+        ...
+
     @property
     def serving(self) -> set[str]:
         """The names of the nodes that may have clients, including the unreachable ones."""
@@ -261,6 +265,9 @@ class NoPeers:
 
     def last_contact_ns(self, name: str) -> int:
         return 0
+
+    async def is_lost(self, name: str) -> bool:
+        return False
 
     @property
     def serving(self) -> set[str]:

@@ -17,7 +17,7 @@ TICK_S: Final = 0.25  # The interval of the periodic work, too short for a perso
 # and logged only if the gap exceeds this limit even without the normal sleep of `TICK_S`.
 STALL_S: Final = 0.5
 
-# A longer gap is a sign of overload. It must show before clients find the node late, after 0.5 s.
+# A longer gap is a sign of overload. It must show before clients find the node late, after 0.45 s.
 _PROMPT_S: Final = 1.5 * TICK_S
 _OVERLOAD_MEMORY_S: Final = 2.0  # An overloaded node falls behind again within that time.
 

@@ -444,6 +444,7 @@ NATIVE: dict[int, list[object]] = {
         )
     ],
     wire.STATUS: [None],
+    wire.CONTACT: ["", "a", TEXT],
     wire.CERTIFICATE: [None, b"not a request"],
     wire.SIGN: [
         mutual_tls.SignRequest(request, service)

@@ -27,6 +27,7 @@ REQUESTS: dict[int, set[str]] = {
     wire.STANDING: {ANYTHING},
     wire.CONFIGURE: {ANYTHING},
     wire.SIGN: {ANYTHING},
+    wire.CONTACT: {ANYTHING},
     wire.PROTECTION: {ANYTHING},
     # These requests are filtered, concern only the connection, or are authorized per command.
     **{kind: {ANYTHING} for kind in (wire.LIST, wire.STATUS, wire.CERTIFICATE, wire.HELLO)},

@@ -157,6 +157,10 @@ WRITE_KEYS: Final = 105
 # Watches the keys under the full prefix in the body, until `UNWATCH`. Its events are `KEY_CHANGES`.
 WATCH_KEYS: Final = 106
 
+# Asks whether the cluster has lost contact with the node whose name is the body. The response is a
+# `PIECE` with a bool.
+CONTACT: Final = 108
+
 # Frames sent by either side
 PING: Final = 16
 PONG: Final = 17
@@ -208,6 +212,7 @@ RULES: Final = 60
 CALLS: Final = 64
 
 LEADING: Final = 102  # Reports a new value of `Welcome.is_leading`.
+PROMPT: Final = 109  # Reports a new value of `Welcome.is_prompt`.
 
 KEY_CHANGES: Final = 107  # Carries a `KeyChanges`, in a watch of keys.
 
@@ -287,9 +292,12 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     namespace: str = ""  # The default namespace of the connection's identity, or "" if it has none.
     has_namespaces: bool = False  # Whether any identity or trust rule has a default namespace.
     site: str = DEFAULT_SITE  # The name of the local site.
-    # Whether the node leads other nodes and has not stalled lately, so that it should be quick.
+    # Whether the node is prompt and leads. A node of 1.2.0 reports only this.
     is_leading: bool = False
     has_keys: bool = False  # Whether the node understands the requests about keys and locks.
+    knows_contact: bool = False  # Whether the node understands `CONTACT`.
+    # Whether the node has peers and has not stalled lately, so that it should be quick.
+    is_prompt: bool = False
 
 
 class LoginToken(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -337,7 +337,7 @@ class NativeConnection(FramedConnection):
             self._check_before_handshake(now_ns)
             return
 
-        self.report_role()
+        self.report_promptness()
         if not self._is_reading:
             self._extend_idle_deadline()
 
@@ -375,12 +375,17 @@ class NativeConnection(FramedConnection):
 
     # Moving to other nodes
 
-    def report_role(self) -> None:
-        """Tell the client if this node has become a prompt leader, or no longer is one."""
-        is_leading = self._node.is_prompt_leader
-        if self.is_leading != is_leading and self.handler.is_handshake_done:
-            self.is_leading = is_leading
-            self.send(wire.LEADING, 0, wire.encode(is_leading))
+    def report_promptness(self) -> None:
+        """Tell the client what has changed since the last report."""
+        current = self._node.promptness
+        if current == self.promptness or not self.handler.is_handshake_done:
+            return
+
+        if current.is_prompt != self.promptness.is_prompt:
+            self.send(wire.PROMPT, 0, wire.encode(current.is_prompt))
+        if current.is_leading != self.promptness.is_leading:
+            self.send(wire.LEADING, 0, wire.encode(current.is_leading))
+        self.promptness = current
 
     def send_addresses(self, addresses: tuple[str, ...]) -> None:
         """Replace the client's list of nodes."""

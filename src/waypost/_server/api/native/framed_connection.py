@@ -16,6 +16,7 @@ from waypost._server.catalog.access.advice import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import IdentityExpired
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
+from waypost._server.registry.node import Promptness
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import Denied, Unauthenticated, WaypostError
 
@@ -40,7 +41,7 @@ _TLS_RECORD_BYTES: Final = 16 << 10
 
 # The frames that a provider needs to stay registered. They do not wait behind reads.
 _URGENT_KINDS: Final = frozenset(
-    (wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG, wire.AGENT_REPORT)
+    (wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG, wire.CONTACT, wire.AGENT_REPORT)
 )
 
 
@@ -71,10 +72,10 @@ class FramedConnection(asyncio.Protocol, ABC):
         "addresses",
         "client_info",
         "echoed",
-        "is_leading",
         "is_slow",
         "is_tls",
         "last_contact_ns",
+        "promptness",
         "transport",
         "unsent_going",
         "was_reset",
@@ -113,8 +114,7 @@ class FramedConnection(asyncio.Protocol, ABC):
         self._pinged_ns = self.last_contact_ns
         self.echoed = 0  # The latest nonzero ping id that the client returned in a PONG frame.
         self.addresses: tuple[str, ...] = ()  # The node addresses that the client has received.
-        # Whether the client has been told that this node is a prompt leader.
-        self.is_leading = False
+        self.promptness = Promptness()  # What the client has been told about this node.
         # The body of a GOING frame ("move to another node") to send after the handshake. Before
         # HELLO, the other side could be a node or an agent's tunnel, which would mistake GOING for
         # the response to its first frame.

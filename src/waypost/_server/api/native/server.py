@@ -18,7 +18,7 @@ from typing import Final
 from waypost._server.api.native.agent_requests import AgentApis
 from waypost._server.api.native.connection import NativeConnection
 from waypost._server.features.container import Features
-from waypost._server.registry.node import Node
+from waypost._server.registry.node import Node, Promptness
 from waypost._server.runtime.chunking import pause
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost._server.runtime.wakeups import wakeups
@@ -95,7 +95,7 @@ class NativeServer:
         self._has_stopped = False  # True once `stop` no longer waits for any connection.
         self._native_port: NativePort | None = None
         self._idle_checker: asyncio.Task[None] | None = None
-        self._was_leading = False
+        self._promptness = Promptness()
         self._role_report: asyncio.Task[None] | None = None
 
     @property
@@ -131,15 +131,15 @@ class NativeServer:
             connection.handler.reconsider()
 
     def _notice_demotion(self, *_: object) -> None:
-        """Tell the clients at once that this node is no longer a prompt leader.
+        """Tell the clients at once that this node is no longer prompt, or no longer leads.
 
         An overloaded node skips its periodic checks, which would report that too. Its clients would
-        then take it for a failed leader, and all turn to the other nodes.
+        then take it for a failed node, and all turn to the other nodes.
         """
-        is_leading = self._node.is_prompt_leader
-        if self._was_leading and not is_leading:
+        before = self._promptness
+        now = self._promptness = self._node.promptness
+        if (before.is_prompt and not now.is_prompt) or (before.is_leading and not now.is_leading):
             self._role_report = asyncio.create_task(self._report_role())
-        self._was_leading = is_leading
 
     async def _report_role(self) -> None:
         has_time = scheduler().has_time
@@ -147,7 +147,7 @@ class NativeServer:
             if not has_time():
                 await pause(Priority.URGENT)
             if connection in self._connections:
-                connection.report_role()
+                connection.report_promptness()
 
     def _create_connection(self) -> NativeConnection:
         return NativeConnection(

@@ -152,6 +152,7 @@ REQUEST_RULES: Final[dict[int, RequestRule]] = {
     wire.PING: _ALWAYS,
     wire.PONG: _ALWAYS,
     wire.STATUS: _ALWAYS,
+    wire.CONTACT: _ALWAYS,
     wire.CERTIFICATE: _ALWAYS,
     wire.SIGN: _ALWAYS,
     # These requests are always allowed, because the responses include only the services that the

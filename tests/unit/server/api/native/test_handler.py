@@ -39,7 +39,16 @@ async def test_welcome_has_version_node_and_cluster(native: NativeHarness) -> No
     welcome = await peer.hello()
 
     assert welcome == wire.Welcome(
-        1, "local", CLUSTER, 0, wire.PING_MS, wire.DEADLINE_MS, (), "local", has_keys=True
+        1,
+        "local",
+        CLUSTER,
+        0,
+        wire.PING_MS,
+        wire.DEADLINE_MS,
+        (),
+        "local",
+        has_keys=True,
+        knows_contact=True,
     )
 
 
