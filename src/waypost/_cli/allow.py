@@ -40,7 +40,7 @@ from waypost._cli.options import (
 )
 from waypost._cli.output import echo
 from waypost._cli.secret_output import deliver, make_private, output_option
-from waypost._client.admin import request_access
+from waypost._client.admin import Target, connected, request_access
 from waypost._client.settings.variables import NO_NAMESPACE
 from waypost.errors import Rejected, Unauthenticated, Unavailable, WaypostError
 
@@ -340,23 +340,26 @@ def _combined(grants: Grants, more: Grants) -> Grants:
     )
 
 
-async def _find(server: str, name: str) -> IdentityView | None:
+async def _find(server: Target, name: str) -> IdentityView | None:
     state = await request_access(server, AccessRequest("list", name))
     return state.identities[0] if state.identities else None
 
 
 async def _add(server: str, name: str, more: Grants) -> None:
     """Add permissions to an existing identity, unless someone else changes it meanwhile."""
-    existing = await _find(server, name)
-    if existing is None:
-        raise Rejected(
-            f"The identity {name!r} does not exist. To create it, omit --add and list all of its "
-            "permissions."
-        )
+    async with connected(server) as node:
+        existing = await _find(node, name)
+        if existing is None:
+            raise Rejected(
+                f"The identity {name!r} does not exist. To create it, omit --add and list all of "
+                "its permissions."
+            )
 
-    before = existing.grants
-    request = AccessRequest("allow", name, _combined(before, more), replaces=True, previous=before)
-    state = await request_access(server, request)
+        before = existing.grants
+        grants = _combined(before, more)
+        request = AccessRequest("allow", name, grants, replaces=True, previous=before)
+        state = await request_access(node, request)
+
     if state.warning:
         warn(state.warning)
 
@@ -371,27 +374,29 @@ async def _add(server: str, name: str, more: Grants) -> None:
 async def _allow(server: str, request: AccessRequest, token: _Token) -> None:
     """Create or change an identity, and deliver its token if the user needs it."""
     name = request.name
-    existing = await _find(server, name)
-    if existing and request.replaces:
-        require_namespace_option(existing.grants)
+    async with connected(server) as node:
+        existing = await _find(node, name)
+        if existing and request.replaces:
+            require_namespace_option(existing.grants)
 
-    # Clients may be using the identity's tokens, so a generated one must not replace them.
-    keeps_tokens = existing is not None and token.is_generated
-    if keeps_tokens:
-        request = msgspec.structs.replace(request, sha256=b"")
-        if token.file and not token.file.exists():
-            raise Rejected(
-                "The identity already exists, and its token cannot be retrieved. Run 'waypost "
-                f"rotate {name} --output {token.file}' for a new one."
-            )
+        # Clients may be using the identity's tokens, so a generated one must not replace them.
+        keeps_tokens = existing is not None and token.is_generated
+        if keeps_tokens:
+            request = msgspec.structs.replace(request, sha256=b"")
+            if token.file and not token.file.exists():
+                raise Rejected(
+                    "The identity already exists, and its token cannot be retrieved. Run 'waypost "
+                    f"rotate {name} --output {token.file}' for a new one."
+                )
 
-    # A user who supplied the token has it already, so output it only on request.
-    is_wanted = token.is_generated or token.file is not None or token.is_bare
-    delivers_token = is_wanted and not keeps_tokens
-    if delivers_token and token.file is None:
-        make_private(sys.stdout)
+        # A user who supplied the token has it already, so output it only on request.
+        is_wanted = token.is_generated or token.file is not None or token.is_bare
+        delivers_token = is_wanted and not keeps_tokens
+        if delivers_token and token.file is None:
+            make_private(sys.stdout)
 
-    state = await request_access(server, request)
+        state = await request_access(node, request)
+
     if state.warning:
         warn(state.warning)
     if existing and state.identities and _has_lost_expiry(existing, state.identities[0]):
@@ -471,11 +476,12 @@ async def _state_with(token: str, server: str, name: str) -> AccessState | None:
 
 
 async def _revoke(server: str, name: str, *, confirm: bool) -> None:
-    state = await request_access(server, AccessRequest("list", name))
-    count = sum(identity.instances for identity in state.identities)
-    if confirm and count and sys.stdin.isatty():
-        instances = output.count_text(count, "instance")
-        click.confirm(f"Revoking {name} also deregisters its {instances}. Continue?", abort=True)
+    if confirm and sys.stdin.isatty():
+        existing = await _find(server, name)
+        if existing and existing.instances:
+            instances = output.count_text(existing.instances, "instance")
+            question = f"Revoking {name} also deregisters its {instances}. Continue?"
+            click.confirm(question, abort=True)
 
     state = await request_access(server, AccessRequest("revoke", name))
     deregistered = state.outcome  # For this request, the outcome is a number of instances.

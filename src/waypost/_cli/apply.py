@@ -6,8 +6,10 @@ writes one command, for which the catalog plans again and makes all changes or n
 The commands print text even in a pipe, because CI jobs log it.
 """
 
+import asyncio
 import os
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, Final, Literal
 
@@ -19,6 +21,7 @@ from waypost._apps.file.entries import entry_text, line_text, table_of
 from waypost._apps.file.environments import in_environment, refuse_ambient
 from waypost._apps.file.files import (
     Configuration,
+    Documents,
     configuration_of,
     namespace_in,
     read_documents,
@@ -36,7 +39,7 @@ from waypost._base.protocol.native.configuration import (
 )
 from waypost._base.protocol.native.declarations import NAMED_KINDS, EntryChange
 from waypost._cli import exits, output
-from waypost._cli.client_commands import default_namespace, run
+from waypost._cli.client_commands import admin_connection, run
 from waypost._cli.options import (
     anyway_option,
     is_json_chosen,
@@ -124,28 +127,33 @@ async def _send(
     namespace: str | None,
 ) -> int:
     """Send the files to the registry, print the changes, and return the exit code."""
-    try:
-        default = await default_namespace(server, namespace)
-    except Unavailable:
-        # Report an invalid file even without a registry. The default namespace is unknown, so
-        # validate the file with a placeholder.
-        configuration_of(read_documents(path), "any", os.environ)
-        raise
+    documents = read_documents(path)
+    async with AsyncExitStack() as stack:
+        try:
+            node, default = await stack.enter_async_context(admin_connection(server, namespace))
+        except Unavailable:
+            # Report an invalid file even without a registry. The default namespace is unknown, so
+            # validate the file with a placeholder.
+            configuration_of(documents, "any", os.environ)
+            raise
 
-    configuration = _configuration_at(path, namespace, default)
-    if any(program.uses_keys for program in configuration.programs.values()):
-        status, _address = await read_status(server)
-        check_keys_supported(configuration.programs.values(), status.cluster_version)
+        # A node closes a connection that ignores its pings, and large files take long to check.
+        configuration = await asyncio.to_thread(
+            _configuration_in, documents, path, namespace, default.name
+        )
+        if any(program.uses_keys for program in configuration.programs.values()):
+            status, _address = await read_status(node)
+            check_keys_supported(configuration.programs.values(), status.cluster_version)
 
-    wanted = _command_for(configuration, prune=prune, take_over=take_over)
-    request = ConfigurationRequest(action, wanted, anyway)
-    if len(wire.encode(request)) > REQUEST_BYTES_MAX:
-        raise Invalid("The configuration is too large. Divide it, and apply each part.")
+        wanted = _command_for(configuration, prune=prune, take_over=take_over)
+        request = ConfigurationRequest(action, wanted, anyway)
+        if len(wire.encode(request)) > REQUEST_BYTES_MAX:
+            raise Invalid("The configuration is too large. Divide it, and apply each part.")
 
-    try:
-        result = await request_configuration(server, request)
-    except (Denied, Invalid, Rejected) as error:
-        raise with_file(error, configuration.entries) from None
+        try:
+            result = await request_configuration(node, request)
+        except (Denied, Invalid, Rejected) as error:
+            raise with_file(error, configuration.entries) from None
 
     _print_changes(wanted, result, is_done=action == "apply")
     for warning in result.warnings:
@@ -163,14 +171,13 @@ async def _send(
     return exits.OK
 
 
-def _configuration_at(
-    path: Path, namespace_option: str | None, default_namespace: str
+def _configuration_in(
+    documents: Documents, path: Path, namespace_option: str | None, default_namespace: str
 ) -> Configuration:
-    """Read the files. For an application, ``--namespace`` selects an environment as in a deploy.
+    """Interpret the files. For an application, ``--namespace`` selects an environment.
 
     ``default_namespace`` comes from that option, or else from the shell or the identity.
     """
-    documents = read_documents(path)
     file_namespace = namespace_in(documents)
     if file_namespace and namespace_option is None:
         # The files name their own namespace. If the shell or the identity has a different one, it
@@ -236,9 +243,10 @@ async def _wait_for_enforcement(server: str, services: Sequence[str]) -> bool:
 
 
 async def _export(server: str, namespace: str | None) -> int:
-    namespace = await default_namespace(server, namespace)
-    request = ConfigurationRequest("export", Apply(source="", namespace=namespace))
-    result = await request_configuration(server, request)
+    async with admin_connection(server, namespace) as (node, default):
+        namespace = default.name
+        request = ConfigurationRequest("export", Apply(source="", namespace=namespace))
+        result = await request_configuration(node, request)
 
     if is_json_chosen():
         _export_json(result, namespace)

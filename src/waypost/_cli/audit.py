@@ -9,13 +9,18 @@ from typing import Any
 import click
 
 from waypost._base.os.terminal import visible_json
-from waypost._base.protocol.access.connection_string import connection_text, parse_connection_string
+from waypost._base.protocol.access.connection_string import (
+    ConnectionString,
+    connection_text,
+    parse_connection_string,
+)
 from waypost._base.protocol.json_views import AUDIT_GAPS
 from waypost._base.protocol.native import admin_wire, wire
 from waypost._cli import exits, output
 from waypost._cli.client_commands import run
 from waypost._cli.options import duration, json_option, server_option
-from waypost._client.admin import read_audit, request_access, request_cluster
+from waypost._cli.requests_ahead import requests_ahead
+from waypost._client.admin import Target, connected, read_audit, request_access, request_cluster
 from waypost.errors import Rejected
 
 _REVISIONS_SHOWN = 8  # This many differing revisions fit into a row of the table.
@@ -142,21 +147,19 @@ async def _read_all(
     logs: dict[str, dict[int, bytes]] = {}
     skipped: dict[str, str] = {}
 
-    for member in members:
-        if member.role == "away":
-            skipped[member.name] = "unreachable"
-            continue
-
-        addresses = [member.address] if member.address else registry.addresses
-        node = connection_text(registry.token, addresses, registry.fingerprint)
-
-        # Send a request only for its side effect: the node applies all committed log entries
-        # before it responds, which brings its audit log up to date.
-        await request_access(node, admin_wire.AccessRequest("list"))
-        try:
-            logs[member.name] = await _digests(node, ago_ms)
-        except Rejected:
-            skipped[member.name] = "no audit log"
+    async with requests_ahead() as ahead:
+        readings = {
+            member.name: ahead.start(_current_digests(member, registry, ago_ms))
+            for member in members
+            if member.role != "away"
+        }
+        for member in members:
+            if member.name not in readings:
+                skipped[member.name] = "unreachable"
+            elif (digests := await readings[member.name]) is None:
+                skipped[member.name] = "no audit log"
+            else:
+                logs[member.name] = digests
 
     if not logs:
         raise Rejected(
@@ -166,7 +169,22 @@ async def _read_all(
     return logs, skipped
 
 
-async def _digests(server: str, ago_ms: int) -> dict[int, bytes]:
+async def _current_digests(
+    member: admin_wire.MemberView, registry: ConnectionString, ago_ms: int
+) -> dict[int, bytes] | None:
+    """Return the digests of a member's audit log, or None if it has no such log."""
+    addresses = [member.address] if member.address else registry.addresses
+    async with connected(connection_text(registry.token, addresses, registry.fingerprint)) as node:
+        # Send a request only for its side effect: the node applies all committed log entries
+        # before it responds, which brings its audit log up to date.
+        await request_access(node, admin_wire.AccessRequest("list"))
+        try:
+            return await _digests(node, ago_ms)
+        except Rejected:
+            return None
+
+
+async def _digests(server: Target, ago_ms: int) -> dict[int, bytes]:
     """Return a mapping from each revision to a hash of its lines in a node's audit log.
 
     A node may have discarded some of its oldest lines. It marks the end of that incomplete part

@@ -4,8 +4,8 @@ A failure is reported as one line with the attempted action, the registry addres
 """
 
 import functools
-from collections.abc import Callable, Coroutine, Iterable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, Protocol
 lazy import asyncio
@@ -21,12 +21,17 @@ from waypost._base.protocol.access.connection_string import (
     quotable_path,
     without_token,
 )
-from waypost._base.protocol.access.credentials import quotable
+from waypost._base.protocol.access.credentials import WARN_OF_END_MS, quotable
+from waypost._base.protocol.durations import format_time_left
 from waypost._base.protocol.missing_sites import MissingSites
 from waypost._base.protocol.native.programs import ProgramHealth, not_a_service
 from waypost._cli.exits import PIPE_CLOSED, exit_code_of
 from waypost._cli.options import is_json_chosen, json_option, namespace_option, server_option
+from waypost._cli.requests_ahead import requests_ahead
+from waypost._client.admin import connected
+from waypost._client.link.connection import NodeConnection
 from waypost._client.registry import core_of
+from waypost._client.settings.namespace import DefaultNamespace, RememberedNames, chosen_namespace
 from waypost.errors import (
     Invalid,
     Overloaded,
@@ -96,53 +101,71 @@ async def _explain_unknown(
     registry: waypost.Registry, message: str, name: str, instance_id: str
 ) -> str:
     """Return an improved ``message`` for an unknown service, instance or rollout."""
-    # The user may have named a worker or a job instead of a service. This lookup can fail, for
-    # example if the name selects another site. Its error must not hide the original one.
-    programs = list[ProgramHealth]()
-    if name:
-        with suppress(WaypostError):
-            programs = await core_of(registry).programs(name)
+    async with requests_ahead() as ahead:
+        hint = ahead.start(_nearest(registry, name, instance_id))
 
-    if programs:
-        return not_a_service(programs[0].name, programs[0].kind)
-    return message + await _nearest(registry, name, instance_id)
+        # The user may have named a worker or a job instead of a service. This lookup can fail, for
+        # example if the name selects another site. Its error must not hide the original one.
+        programs = list[ProgramHealth]()
+        if name:
+            with suppress(WaypostError):
+                programs = await core_of(registry).programs(name)
+
+        if programs:
+            return not_a_service(programs[0].name, programs[0].kind)
+        return message + await hint
 
 
 async def _nearest(registry: waypost.Registry, service: str, instance_id: str) -> str:
     """Return a hint that suggests a similar name or another site, or "" if there is none."""
-    if instance_id and core_of(registry).site_names:
-        try:
-            records = (await registry.resolve(service, health="any")).records
-        except MissingSites:
-            return ""
-        for record in records:
-            if record.site and record.instance.id == instance_id:
-                return (
-                    f" The instance is registered at site {record.site}. Use --server to "
-                    "connect to a node at that site."
-                )
+    async with requests_ahead() as ahead:
+        listed = ahead.start(registry.services())
+        resolved = ahead.start(registry.resolve(service, health="any"))
 
-    services = {summary.shown_service for summary in (await registry.services()).services}
-    namespace = core_of(registry).namespace
-    full_name = namespace.qualify(service) if service else ""
-    if full_name not in services:
-        hint = did_you_mean(full_name, services)
-        was_namespace_added = full_name.endswith(f"/{service}")
-        if was_namespace_added:
-            source = NAMESPACE_SOURCES[namespace.source]
-            return f" The name means {full_name!r}, because of the namespace from {source}.{hint}"
-        return hint
+        if instance_id and core_of(registry).site_names:
+            try:
+                records = (await resolved).records
+            except MissingSites:
+                return ""
+            for record in records:
+                if record.site and record.instance.id == instance_id:
+                    return (
+                        f" The instance is registered at site {record.site}. Use --server to "
+                        "connect to a node at that site."
+                    )
 
-    instances = (await registry.resolve(service, health="any")).instances
-    return did_you_mean(instance_id, [instance.id for instance in instances])
+        services = {summary.shown_service for summary in (await listed).services}
+        namespace = core_of(registry).namespace
+        full_name = namespace.qualify(service) if service else ""
+        if full_name in services:
+            instances = (await resolved).instances
+            return did_you_mean(instance_id, [instance.id for instance in instances])
+
+    hint = did_you_mean(full_name, services)
+    was_namespace_added = full_name.endswith(f"/{service}")
+    if was_namespace_added:
+        source = NAMESPACE_SOURCES[namespace.source]
+        return f" The name means {full_name!r}, because of the namespace from {source}.{hint}"
+    return hint
 
 
-async def default_namespace(server: str, option: str | None) -> str:
-    """Return the default namespace for a command that has no ``Registry``, or "" for none."""
-    async with waypost.connect(server, namespace=option, cache_dir=None) as registry:
-        # Qualify a placeholder name, only to see which namespace the client puts in front of it.
-        full_name = await core_of(registry).full_name("service")
-        return namespace_of(full_name)
+@asynccontextmanager
+async def admin_connection(
+    server: str, namespace_option: str | None
+) -> AsyncGenerator[tuple[NodeConnection, DefaultNamespace]]:
+    """Yield a connection and the default namespace, for a command that has no ``Registry``."""
+    name, source = chosen_namespace(namespace_option)
+    async with connected(server) as node:
+        namespace = DefaultNamespace(name, source, node.registry, RememberedNames(None))
+        namespace.connected(node.registry, node.welcome)
+
+        left_ms = node.welcome.token_left_ms
+        is_renewed = node.registry is not None and node.registry.jwt_file is not None
+        if 0 < left_ms <= WARN_OF_END_MS and not is_renewed:
+            left = format_time_left(left_ms)
+            warn(f"The token in $WAYPOST expires in {left}. Ask an admin for a new one.")
+
+        yield node, namespace
 
 
 def in_namespace[Item: _OfService](registry: waypost.Registry, items: Iterable[Item]) -> list[Item]:

@@ -9,7 +9,6 @@ not single calls.
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from typing import Final
 
 import click
@@ -40,6 +39,7 @@ from waypost._cli.client_commands import client_command
 from waypost._cli.history import HEADINGS, newest_first, rows_of
 from waypost._cli.output import styled
 from waypost._cli.overrides import override_text
+from waypost._cli.requests_ahead import requests_ahead
 from waypost._client.lifecycle.settings import OTHER_PORTS_KEY
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of
@@ -116,6 +116,25 @@ async def describe(registry: waypost.Registry, name: str) -> int:
     return exits.OK
 
 
+async def _checks_of(registry: waypost.Registry, name: str) -> Sequence[CheckState] | None:
+    try:
+        return (await registry.checks(name)).checks
+    except Denied:
+        return None
+
+
+async def _split_of(registry: waypost.Registry, name: str) -> Split | None:
+    splits = (await registry.splits(name)).splits
+    return splits[0] if splits else None
+
+
+async def _rollout_of(registry: waypost.Registry, name: str) -> RolloutStatus | None:
+    try:
+        return await registry.rollout(name)
+    except UnknownRollout:
+        return None
+
+
 async def _records_of(registry: waypost.Registry, name: str) -> list[Record]:
     try:
         return list((await registry.resolve(name, health="any")).records)
@@ -125,33 +144,26 @@ async def _records_of(registry: waypost.Registry, name: str) -> list[Record]:
 
 async def _collect(registry: waypost.Registry, name: str) -> _Description:
     core = core_of(registry)
-    details = await details_of(registry, name)
+    async with requests_ahead() as ahead:
+        details = ahead.start(details_of(registry, name))
+        checks = ahead.start(_checks_of(registry, name))
+        split = ahead.start(_split_of(registry, name))
+        rollout = ahead.start(_rollout_of(registry, name))
+        traffic = ahead.start(core.inspect(Inspect("traffic", name)))
+        page = ahead.start(core.inspect(Inspect("history", name, limit=_CHANGES_MAX)))
+        records = ahead.start(_records_of(registry, name))
+        overrides = ahead.start(registry.overrides(name))
 
-    checks = None
-    with suppress(Denied):
-        checks = (await registry.checks(name)).checks
-
-    splits = (await registry.splits(name)).splits
-    rollout = None
-    with suppress(UnknownRollout):
-        rollout = await registry.rollout(name)
-
-    traffic = await core.inspect(Inspect("traffic", name))
-    page = await core.inspect(Inspect("history", name, limit=_CHANGES_MAX))
-
-    records = await _records_of(registry, name)
-    overrides = (await registry.overrides(name)).overrides
-
-    return _Description(
-        details=details,
-        records=records,
-        checks=checks,
-        overrides=overrides,
-        split=splits[0] if splits else None,
-        rollout=rollout,
-        traffic=msgspec.json.decode(traffic, type=ServiceTraffic),
-        changes=_latest_changes(page),
-    )
+        return _Description(
+            details=await details,
+            checks=await checks,
+            split=await split,
+            rollout=await rollout,
+            traffic=msgspec.json.decode(await traffic, type=ServiceTraffic),
+            changes=_latest_changes(await page),
+            records=await records,
+            overrides=(await overrides).overrides,
+        )
 
 
 def _latest_changes(page: bytes) -> list[PastEvent]:

@@ -9,7 +9,8 @@ drain of a host ends both parts.
 """
 
 from contextlib import suppress
-from typing import Any
+from itertools import batched
+from typing import Any, Final
 
 import click
 
@@ -21,10 +22,14 @@ from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, in_namespace, namespace_notes
 from waypost._cli.options import duration
 from waypost._cli.overrides import UNDO_DRAIN, hosts_in_namespace, instance_command, undo_of_host
+from waypost._cli.requests_ahead import requests_ahead
 from waypost._client.registry import core_of
 from waypost._client.service_details import details_of, forget_crash
 from waypost.errors import Denied, Rejected, UnknownInstance, UnknownService
 from waypost.model import InstanceKey
+
+# The time limit of a lookup includes its wait behind the others, which this keeps short.
+_LOOKUPS_TOGETHER: Final = 32
 
 
 def _target(arguments: dict[str, Any]) -> str:
@@ -192,10 +197,13 @@ async def _registered_at(registry: waypost.Registry, host: str) -> list[Instance
     """Return the instances at a host in the client's namespace, except those of other sites."""
     listed = await registry.services()
     keys: list[InstanceKey] = []
-    for summary in in_namespace(registry, listed.services):
-        result = await registry.resolve(summary.service, health="any")
-        local = [record.instance for record in result.records if not record.site]
-        keys += [(summary.service, instance.id) for instance in local if instance.host == host]
+    services = [summary.service for summary in in_namespace(registry, listed.services)]
+    for batch in batched(services, _LOOKUPS_TOGETHER, strict=False):
+        async with requests_ahead() as ahead:
+            lookups = [ahead.start(registry.resolve(service, health="any")) for service in batch]
+            for service, lookup in zip(batch, lookups, strict=True):
+                local = [record.instance for record in (await lookup).records if not record.site]
+                keys += [(service, instance.id) for instance in local if instance.host == host]
     return keys
 
 

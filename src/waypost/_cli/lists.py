@@ -25,10 +25,11 @@ from waypost._cli import output
 from waypost._cli.allow import list_identities
 from waypost._cli.client_commands import client_command, in_namespace, is_listed, namespace_notes
 from waypost._cli.overrides import list_overrides
+from waypost._cli.requests_ahead import requests_ahead
 from waypost._cli.rollout import list_rollouts
 from waypost._cli.split import list_splits
 from waypost._cli.trust import list_rules
-from waypost._client.registry import core_of
+from waypost._client.registry import ServiceList, core_of
 
 _PROGRAM_STYLES: Final = {
     "running": "green",
@@ -59,12 +60,10 @@ async def services(registry: waypost.Registry, site: str) -> None:
 
     Any other service that is down, because it has crashed or clients call it, is listed too.
     """
-    listed = await registry.services(site)
-    healths = [] if site else await _states(registry)
+    listed, healths, traffic = await _read_services(registry, site)
     health_by_service = {health.service: health for health in healths}
     summaries = _with_empty_services(in_namespace(registry, listed.services), healths)
 
-    traffic = {} if site else await _traffic(registry)
     age_ms = round(listed.age * 1000)
     note = output.freshness_text(listed.revision, age_ms, listed.source)
 
@@ -142,6 +141,19 @@ def _service_row(
         _usable_text(summary, health),
         *_traffic_cells(traffic),
     ]
+
+
+async def _read_services(
+    registry: waypost.Registry, site: str
+) -> tuple[ServiceList, list[ServiceHealth], dict[str, TrafficSummary]]:
+    if site:  # A node knows neither the states nor the traffic of another site.
+        return await registry.services(site), [], {}
+
+    async with requests_ahead() as ahead:
+        listed = ahead.start(registry.services())
+        healths = ahead.start(_states(registry))
+        traffic = ahead.start(_traffic(registry))
+        return await listed, await healths, await traffic
 
 
 async def _states(registry: waypost.Registry) -> list[ServiceHealth]:

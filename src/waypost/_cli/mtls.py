@@ -3,7 +3,6 @@
 import click
 import msgspec
 
-import waypost
 from waypost._apps.deploy.enforcement import (
     BACK_S,
     CONFIRM_S,
@@ -14,10 +13,9 @@ from waypost._apps.deploy.enforcement import (
 from waypost._base.os.terminal import warn
 from waypost._base.protocol.access.mutual_tls import ProtectionRequest
 from waypost._cli import exits, output
-from waypost._cli.client_commands import run
+from waypost._cli.client_commands import admin_connection, run
 from waypost._cli.options import json_option, namespace_option, server_option
 from waypost._client.admin import request_protection
-from waypost._client.registry import core_of
 
 
 @click.command()
@@ -59,9 +57,9 @@ def mtls(
 
 
 async def _protect(server: str, namespace: str | None, request: ProtectionRequest) -> int:
-    async with waypost.connect(server, namespace=namespace) as registry:
-        service = await core_of(registry).full_name(request.service)
-    state = await request_protection(server, msgspec.structs.replace(request, service=service))
+    async with admin_connection(server, namespace) as (node, default):
+        service = default.full_name(request.service)
+        state = await request_protection(node, msgspec.structs.replace(request, service=service))
 
     if state.unconfirmed and request.is_enforced is not None:
         if output.is_for_people():

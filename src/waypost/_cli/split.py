@@ -22,6 +22,7 @@ from waypost._base.protocol.routing.rules import (
 from waypost._cli import output
 from waypost._cli.client_commands import client_command, in_namespace
 from waypost._cli.output import echo
+from waypost._cli.requests_ahead import requests_ahead
 from waypost._client.registry import core_of
 from waypost.errors import did_you_mean
 from waypost.model import Record, is_pickable
@@ -100,11 +101,13 @@ async def list_splits(registry: waypost.Registry) -> None:
 
 
 async def _show(registry: waypost.Registry, name: str) -> None:
-    splits = (await registry.splits(name)).splits
-    shown = splits[0] if splits else split_of(await core_of(registry).full_name(name), None)
     records: Sequence[Record] = ()
-    with suppress(MissingSites):
-        records = (await registry.resolve(name, health="any")).records
+    async with requests_ahead() as ahead:
+        resolved = ahead.start(registry.resolve(name, health="any"))
+        splits = (await registry.splits(name)).splits
+        with suppress(MissingSites):
+            records = (await resolved).records
+    shown = splits[0] if splits else split_of(await core_of(registry).full_name(name), None)
 
     healthy = Counter[str]()  # A version without a healthy instance is included with 0.
     for record in records:

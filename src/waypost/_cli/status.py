@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import defaultdict
+from collections.abc import Awaitable
 from typing import Final, cast
 
 import click
@@ -21,6 +22,7 @@ from waypost._base.protocol.native.wire import (
 from waypost._cli import exits, output
 from waypost._cli.client_commands import client_command, shown_server
 from waypost._cli.output import echo
+from waypost._cli.requests_ahead import requests_ahead
 from waypost._client.registry import core_of
 from waypost.errors import Unavailable, WaypostError
 from waypost.model._names import command_argument
@@ -43,20 +45,12 @@ async def status(registry: waypost.Registry, details: bool) -> int:
     or reports an error.
     """
     core = core_of(registry)
-    node = decode_status(
-        await client_loop_of(core).run(core.requests.send(STATUS, lambda: "cluster"))
-    )
-
-    routes: list[FailingRoute] | None
-    # A node with problems may fail to return the routes. Show the problems even in that case.
-    try:
-        async with asyncio.timeout(_ROUTES_S):
-            body = await core.inspect(Inspect("routes"))
-        routes = msgspec.json.decode(body, type=list[FailingRoute])
-    except Unavailable, TimeoutError:
-        routes = None
-    except WaypostError:  # The token may not see routes.
-        routes = []
+    async with requests_ahead() as ahead:
+        routes_response = ahead.start(core.inspect(Inspect("routes")))
+        node = decode_status(
+            await client_loop_of(core).run(core.requests.send(STATUS, lambda: "cluster"))
+        )
+        routes = await _routes_in(routes_response)
 
     if output.is_for_people():
         _print_problems(node, routes or [])
@@ -71,6 +65,17 @@ async def status(registry: waypost.Registry, details: bool) -> int:
         output.print_json(_fields(node) | {"routes": routes or []})
 
     return exits.NOT_AS_WANTED if any(problem.is_failure for problem in node.problems) else exits.OK
+
+
+async def _routes_in(response: Awaitable[bytes]) -> list[FailingRoute] | None:
+    """Return the failing routes, or None if a node with problems fails to send them."""
+    try:
+        async with asyncio.timeout(_ROUTES_S):
+            return msgspec.json.decode(await response, type=list[FailingRoute])
+    except Unavailable, TimeoutError:
+        return None
+    except WaypostError:  # The token may not see routes.
+        return []
 
 
 def _fields(node: NodeStatus) -> dict[str, object]:

@@ -1,7 +1,8 @@
 """Administrative requests for cluster membership, identities, backups and the audit log.
 
-Each request uses its own connection to the first reachable node in the connection string. There are
-no sessions, watches or retries, so the operator controls which node handles a request.
+A request goes to the first reachable node in the connection string. There are no sessions, watches
+or retries, so the operator controls which node handles it. Each request opens its own connection,
+unless it is given one from ``connected``, which saves the round trips of a handshake.
 """
 
 import asyncio
@@ -48,6 +49,9 @@ CONNECT_S: Final = 3.0
 # whose errors name the step that failed.
 CHANGE_S: Final = 60.0
 
+# A connection string, or a connection from `connected`.
+type Target = str | NodeConnection
+
 
 async def request_cluster(
     server: str, request: admin_wire.ClusterRequest
@@ -57,20 +61,24 @@ async def request_cluster(
     return admin_wire.decode_cluster_state(body)
 
 
-async def request_access(server: str, request: admin_wire.AccessRequest) -> admin_wire.AccessState:
+async def request_access(
+    server: Target, request: admin_wire.AccessRequest
+) -> admin_wire.AccessState:
     """Read or change identities and their grants."""
     return admin_wire.decode_access_state(
         await _request(server, wire.ACCESS, request, see="waypost list identities")
     )
 
 
-async def request_configuration(server: str, request: ConfigurationRequest) -> ConfigurationResult:
+async def request_configuration(
+    server: Target, request: ConfigurationRequest
+) -> ConfigurationResult:
     """Compare, apply or export a configuration."""
     body = await _request(server, wire.CONFIGURE, request, see="waypost diff")
     return decode_configuration_result(body)
 
 
-async def request_protection(server: str, request: ProtectionRequest) -> Protection:
+async def request_protection(server: Target, request: ProtectionRequest) -> Protection:
     """Read or change whether a service enforces mutual TLS."""
     see = f"waypost mtls {request.service}"
     return decode_protection(await _request(server, wire.PROTECTION, request, see=see))
@@ -127,7 +135,7 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
             field="fingerprint",
         )
 
-    async with _connected(server) as connection:
+    async with connected(server) as connection:
         try:
             async with asyncio.timeout(CONNECT_S):
                 body = wire.encode(signing_request) if signing_request else b""
@@ -138,15 +146,15 @@ async def read_certificate(server: str, signing_request: bytes = b"") -> bytes:
             ) from None
 
 
-async def read_status(server: str) -> tuple[wire.NodeStatus, Address]:
+async def read_status(server: Target) -> tuple[wire.NodeStatus, Address]:
     """Return the status and address of the first reachable node."""
-    async with _connected(server) as connection:
+    async with connected(server) as connection:
         return wire.decode_status(await connection.request(wire.STATUS)), connection.address
 
 
 async def read_members(server: str) -> tuple[str, ...]:
     """Return the addresses at which clients can reach the nodes."""
-    async with _connected(server) as connection:
+    async with connected(server) as connection:
         return tuple(connection.welcome.members)
 
 
@@ -162,27 +170,24 @@ async def read_backup(server: str, consistency: wire.Consistency) -> AsyncIterat
         connection.abort("request completed")
 
 
-async def read_audit(server: str, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
+async def read_audit(server: Target, ago_ms: int, kind: int = wire.AUDIT) -> AsyncIterator[bytes]:
     """Yield the last ``ago_ms`` milliseconds of a node's audit log, in chunks of whole lines.
 
     ``kind`` is the type of the request to send. An empty chunk marks the end of the log.
     """
-    connection = await _reach(server)
-    try:
+    async with connected(server) as connection:
         while chunk := wire.decode_bytes(await connection.request(kind, wire.encode(ago_ms))):
             yield chunk
             ago_ms = -1  # This requests the next chunk.
-    finally:
-        connection.abort("request completed")
 
 
-async def _request(server: str, kind: int, request: object, *, see: str) -> bytes:
+async def _request(server: Target, kind: int, request: object, *, see: str) -> bytes:
     """Send a request and return the response body.
 
     After a timeout, the error advises the user to run the command ``see``, to check whether the
     change was applied.
     """
-    async with _connected(server) as connection:
+    async with connected(server) as connection:
         try:
             async with asyncio.timeout(CHANGE_S):
                 return await connection.request(kind, wire.encode(request))
@@ -194,7 +199,12 @@ async def _request(server: str, kind: int, request: object, *, see: str) -> byte
 
 
 @asynccontextmanager
-async def _connected(server: str) -> AsyncGenerator[NodeConnection]:
+async def connected(server: Target) -> AsyncGenerator[NodeConnection]:
+    """Yield a connection for several requests. The block must not hold up the event loop."""
+    if isinstance(server, NodeConnection):
+        yield server
+        return
+
     connection = await _reach(server)
     try:
         yield connection

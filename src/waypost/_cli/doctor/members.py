@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from typing import Final
 
 import msgspec
@@ -26,6 +26,7 @@ from waypost._base.protocol.native.admin_wire import ClusterRequest, ClusterStat
 from waypost._base.protocol.native.wire import NodeStatus
 from waypost._base.protocol.problems import CLOCK_POOR_S, NodeProblem
 from waypost._cli.doctor.findings import Finding, State
+from waypost._cli.requests_ahead import requests_ahead
 from waypost._client.link.connection import ClientOrigin, NodeConnection, open_connection
 from waypost.errors import Unauthenticated, WaypostError
 
@@ -143,11 +144,16 @@ async def look(name: str, address: Address, registry: ConnectionString | None) -
         return Seen(quotable(name), quotable(str(address)), unready_reason=error.message)
 
     try:
-        began = time.perf_counter()
-        status = wire.decode_status(await _request(connection, wire.STATUS))
-        ms = (time.perf_counter() - began) * 1000
-        security = await _check_security(connection, status, registry)
-        cluster = await _member_list(connection)
+        async with requests_ahead() as ahead:
+            # These follow the status request, so that they do not add to its response time.
+            own_ca = ahead.start(_request(connection, wire.CERTIFICATE))
+            member_list = ahead.start(_member_list(connection))
+
+            began = time.perf_counter()
+            status = wire.decode_status(await _request(connection, wire.STATUS))
+            ms = (time.perf_counter() - began) * 1000
+            security = await _check_security(connection, status, own_ca, registry)
+            cluster = await member_list
     except TimeoutError:
         return Seen(
             name, str(address), unready_reason=f"The node did not respond within {TIMEOUT_S:g} s."
@@ -181,7 +187,10 @@ async def _member_list(connection: NodeConnection) -> ClusterState | None:
 
 
 async def _check_security(
-    connection: NodeConnection, status: NodeStatus, registry: ConnectionString | None
+    connection: NodeConnection,
+    status: NodeStatus,
+    own_ca: Awaitable[bytes],
+    registry: ConnectionString | None,
 ) -> list[Finding]:
     """Check a member's clock skew and HTTPS certificate, and the validity of our token."""
     if status.mode == "open" and not status.https_port:
@@ -197,8 +206,8 @@ async def _check_security(
         findings.append(Finding("token", "good", "The token is valid."))
 
     if status.https_port:
-        own_ca = wire.decode_bytes(await _request(connection, wire.CERTIFICATE)).decode()
-        tls = verifying_context(ca_text=None if status.has_users_certificate else own_ca)
+        ca_text = wire.decode_bytes(await own_ca).decode()
+        tls = verifying_context(ca_text=None if status.has_users_certificate else ca_text)
         # Skip the host name check for a user-supplied certificate, which may be issued for a
         # different name than the address that we connect to.
         tls.check_hostname = not status.has_users_certificate
