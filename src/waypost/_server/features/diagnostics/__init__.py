@@ -12,6 +12,8 @@ The state of a service becomes a problem in these steps:
 
 Rollouts, applications and agents find their own problems, in ``Monitor.on_survey``.
 
+The overview's order and totals cover all services, so ``selections`` keeps them between requests.
+
 A query enters at ``Diagnostics`` in ``operations``, which shows only what the principal may see.
 ``shows`` tests whether it may see a service. To *inspect* a service is a further permission, which
 also reveals its consumers and the authors of its changes. ``with_private`` says whether the reader

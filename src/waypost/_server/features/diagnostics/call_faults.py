@@ -84,6 +84,13 @@ class CallFaults:
         traffic = self._traffic
         return self._unreached, traffic.instance_calls.unusual, traffic.call_health.failing
 
+    def with_evidence(self) -> set[ServiceName]:
+        return {*self._unreached, *self._traffic.call_health.failing}
+
+    def evidence_of(self, name: ServiceName) -> tuple[int, bool]:
+        """Return what ``fault_of`` reads besides the stored traffic."""
+        return len(self._unreached.get(name, ())), name in self._traffic.call_health.failing
+
     def fault_of(self, name: ServiceName, usable: int) -> tuple[Cause, str] | None:
         """Return the fault of a service with ``usable`` instances and an explanation, or None."""
         calls = self._traffic.store.troubled_summary(name)

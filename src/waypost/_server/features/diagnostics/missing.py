@@ -56,7 +56,7 @@ class MissingServices:
         # The calls that each peer has sent and the time of their arrival, by node name.
         self._relayed: dict[str, tuple[list[_Call], float]] = {}
         # The missing services that clients call, each with the account of one client.
-        self._called: dict[ServiceName, str] = {}
+        self.called: dict[ServiceName, str] = {}
         self._channel: Channel
 
     def attach(self) -> None:
@@ -66,7 +66,7 @@ class MissingServices:
         """Return the missing services, each with the reason why it is expected."""
         catalog = self._node.catalog
         declared = catalog.declarations.services.keys() - catalog.services.by_name.keys()
-        names = [*sorted(declared), *catalog.crashes, *self._called]
+        names = [*sorted(declared), *catalog.crashes, *self.called]
 
         causes = dict[ServiceName, MissingCause]()
         for name in names:
@@ -88,7 +88,7 @@ class MissingServices:
         declared = catalog.declarations.services.get(name)
         if declared is not None:
             return "declared" if declared.min_instances else None
-        return "called" if name in self._called else None
+        return "called" if name in self.called else None
 
     def crash_of(self, name: ServiceName) -> Crash | None:
         """Return the crash of a service's last instance, unless it has been repaired."""
@@ -101,9 +101,9 @@ class MissingServices:
 
     def caller_of(self, name: ServiceName) -> str:
         """Return an identity that calls an undeclared service without instances, or ""."""
-        if name not in self._called:
+        if name not in self.called:
             return ""
-        return self._called[name] or ANYONE
+        return self.called[name] or ANYONE
 
     def has_instances(self, name: ServiceName) -> bool:
         """Return True if a lookup of a name finds instances, at this site or another."""
@@ -147,7 +147,7 @@ class MissingServices:
                 del self._relayed[sender]
 
         # Sorting makes every node name the same caller.
-        self._called = dict(sorted(calls))
+        self.called = dict(sorted(calls))
 
     def _is_missing_if_called(self, name: ServiceName) -> bool:
         """Return True if a client's calls make an undeclared service missing."""

@@ -1,8 +1,7 @@
 """Serve diagnostic queries, filtered by the grants of the current principal."""
 
-from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 
@@ -21,9 +20,9 @@ from waypost._base.protocol.native.diagnostics import (
     ServiceTraffic,
     TrafficList,
 )
+from waypost._base.protocol.problems import NodeProblem
 from waypost._base.protocol.routing.rollouts import VersionShare
 from waypost._base.protocol.routing.rules import Split, split_of
-from waypost._client.settings.variables import NO_NAMESPACE
 from waypost._server.catalog.access.grants import may_request
 from waypost._server.features.diagnostics import history as past
 from waypost._server.features.diagnostics.agent_list import AgentHealth, agents_of
@@ -38,7 +37,8 @@ from waypost._server.features.diagnostics.node_reports import (
     NodeReports,
     members_of,
 )
-from waypost._server.features.diagnostics.service_list import ServiceList, ServiceRow
+from waypost._server.features.diagnostics.selections import Filter, Page, Selections, Totals
+from waypost._server.features.diagnostics.service_list import ServiceList
 from waypost._server.features.diagnostics.service_problems import ServiceProblems
 from waypost._server.features.diagnostics.states import ServiceStates
 from waypost._server.features.diagnostics.visibility import (
@@ -60,15 +60,16 @@ from waypost._server.registry.auth.principals import (
 from waypost._server.registry.consensus_trace import ConsensusEvent
 from waypost._server.registry.metrics import Metric
 from waypost._server.registry.operations.node_registry import NodeRegistry
+from waypost._server.registry.operations.status import knows_all_totals
 from waypost._server.registry.reads.catalog_reader import CatalogReader
 from waypost._server.runtime.chunking import (
     cooperatively,
-    in_groups,
     in_slices,
+    list_cooperatively,
     sorted_cooperatively,
 )
 from waypost._server.runtime.problems import Shows
-from waypost.model import Query, namespace_of
+from waypost.model import Query
 
 # The number of namespaces in the overview. A longer list would be useless in a menu.
 NAMESPACES_MAX: Final = 1_000
@@ -117,10 +118,12 @@ class Diagnostics:
         self._reports = reports
         self._traffic = traffic
         self.services = ServiceList(registry, traffic, missing, states, problems)
+        self._selections = Selections(registry.node, traffic, self.services)
         self.dependencies = Dependencies(registry, reports, traffic, self.services, protection_of)
 
     def attach(self) -> None:
         self.services.attach()
+        self._selections.attach()
 
     async def history(
         self, request: wire.Inspect, in_service: str = "", in_id: str = ""
@@ -182,14 +185,15 @@ class Diagnostics:
 
     async def status(self) -> wire.NodeStatus:
         """Return the node's status, with the problems of all nodes."""
-        status, _ = await self._status_and_reports("")
-        return status
-
-    async def _status_and_reports(self, namespace: str) -> tuple[wire.NodeStatus, list[NodeReport]]:
+        problems, _ = await self._problems_and_reports("")
         status = self._registry.status(with_problems=False)
+        return msgspec.structs.replace(status, problems=problems)
+
+    async def _problems_and_reports(
+        self, namespace: str
+    ) -> tuple[list[NodeProblem], list[NodeReport]]:
         reader = Reader(effective_identity(PRINCIPAL.get()).grants, namespace)
-        problems, reports = await self._reports.problems(reader)
-        return msgspec.structs.replace(status, problems=problems), reports
+        return await self._reports.problems(reader)
 
     async def overview(
         self,
@@ -206,53 +210,49 @@ class Diagnostics:
         matching ``query`` are included. The first ``offset`` services are skipped.
         If ``limit`` is 0, the services are not examined, and their counts are 0.
         """
-        status, reports = await self._status_and_reports(namespace)
+        problems, reports = await self._problems_and_reports(namespace)
         catalog = self._registry.visible().catalog
 
-        namespaces = set[str]()
-        services = list[ServiceRow]()
+        page = Page([], Totals())
         if limit:
-            names = list[str]()
-            text = name.lower()
-            async for group in in_groups(self.services.known_names()):
-                for service in group:
-                    own_namespace = namespace_of(service) or NO_NAMESPACE
-                    namespaces.add(own_namespace)
-                    if text in service and namespace in ("", own_namespace):
-                        names.append(service)
-            services = await self.services.rows(names, query, order)
+            wanted = Filter(namespace, name.lower(), query, order)
+            page = await self._selections.page(wanted, offset, limit)
 
-            declared = self._node.catalog.declarations
-            async for program in cooperatively([*declared.workers, *declared.jobs]):
-                if catalog.shows(program):
-                    namespaces.add(namespace_of(program) or NO_NAMESPACE)
+        namespaces = list[str]()
+        registered = None
+        needs_own_totals = not knows_all_totals(effective_identity(PRINCIPAL.get()).grants)
+        if limit or needs_own_totals:
+            visible = await self._selections.visible()
+            namespaces = visible.namespaces[:NAMESPACES_MAX] if limit else []
+            registered = visible.registered if needs_own_totals else None
 
-        totals = await _count_services(services)
-        has_reports = totals.without_reports < len(services)
+        status = self._registry.status(with_problems=False, totals=registered)
+        totals = page.totals
+        has_reports = totals.without_reports < totals.matching
 
         may_see_cluster = may_request(effective_identity(PRINCIPAL.get()), wire.CLUSTER)
         members = members_of(self._node, reports) if may_see_cluster else []
         # With etcd as the log, the nodes need no quorum among themselves.
         quorum = 0 if status.engine == "etcd" else len(status.members) // 2 + 1
 
-        page = [row.health for row in services[offset : offset + limit]]
-        listed = await self.services.with_traffic(page)
+        explained = await list_cooperatively(map(self.services.with_dependencies, page.services))
+        listed = await self.services.with_traffic(explained)
         failures = await self.services.worst_failures(listed)
         splits = await _splits_of(catalog, listed)
 
         return Overview(
-            status=status,
+            status=msgspec.structs.replace(status, problems=problems),
             members=members,
             quorum=quorum,
-            down=totals.states["down"],
-            degraded=totals.states["degraded"],
-            matching=len(services),
+            down=totals.down,
+            degraded=totals.degraded,
+            matching=totals.matching,
             services=listed,
             failures=failures,
             splits=splits,
             with_bad_calls=totals.with_bad_calls if has_reports else None,
             without_reports=totals.without_reports,
-            namespaces=sorted(namespaces)[:NAMESPACES_MAX],
+            namespaces=namespaces,
             routes=await self.routes(namespace) if limit else [],
         )
 
@@ -345,25 +345,6 @@ class Diagnostics:
                 lambda service: shows(service) and principal_may_inspect(service)
             )
         )
-
-
-class _Totals(NamedTuple):
-    """The numbers of services in the overview, over all of its pages."""
-
-    states: Counter[str]
-    without_reports: int
-    with_bad_calls: int
-
-
-async def _count_services(services: list[ServiceRow]) -> _Totals:
-    states = Counter[str]()
-    without_reports = 0
-    with_bad_calls = 0
-    async for rows in in_groups(services):
-        states.update(row.health.state for row in rows)
-        without_reports += sum(not row.has_reports for row in rows)
-        with_bad_calls += sum(row.has_bad_calls for row in rows)
-    return _Totals(states, without_reports, with_bad_calls)
 
 
 async def _splits_of(catalog: CatalogReader, services: list[ServiceHealth]) -> dict[str, Split]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
@@ -23,7 +23,7 @@ from waypost._server.runtime.chunking import (
     list_cooperatively,
     sorted_cooperatively,
 )
-from waypost.model import Instance, Query, Revision
+from waypost.model import Instance, Query
 
 
 def has_bad_calls(service: ServiceHealth) -> bool:
@@ -92,20 +92,10 @@ ORDERS: Final[dict[str, Callable[[ServiceHealth], Any]]] = {
 }
 
 
-class _Match(NamedTuple):
-    """Whether a service had an instance that matched a query, at one of its revisions."""
-
-    revision: Revision | None
-    matches: bool
-
-
-_UNTESTED: Final = _Match(revision=None, matches=False)
-
-
 class ServiceRow(msgspec.Struct, frozen=True, gc=False):
-    """What the lists need to count and sort a service."""
+    """What the lists need to count and sort a service. It is the same for every principal."""
 
-    # The state without the traffic figures, which are computed only for the shown services.
+    # The state without traffic figures and dependencies, which only the shown services get.
     health: ServiceHealth
 
     has_reports: bool
@@ -130,16 +120,10 @@ class ServiceList:
         self._states = states
         self._problems = problems
 
-        self._query: Query | None = None
-        # The result of `_query` by service. The web console repeats its query every second.
-        self._matches: dict[str, _Match] = {}
-
         # The latest row of each usable service that has not changed since it was listed.
         self._rows: dict[str, ServiceRow] = {}
 
     def attach(self) -> None:
-        # Drop a service's entry when its last instance is removed.
-        self._registry.unfiltered.on_removal(self._matches, self._matches.pop)
         self._node.observers.on_services_changed.append(self._forget_rows)
 
     def _forget_rows(self, names: Iterable[str]) -> None:
@@ -171,33 +155,50 @@ class ServiceList:
         names = [*filter(catalog.shows, expected), *catalog.service_names()]
         return list(dict.fromkeys(names))
 
+    def is_known(self, name: str) -> bool:
+        """Return True if ``known_names`` has a name for a principal that may see it."""
+        return name in self._node.catalog.services.by_name or self._is_expected(name)
+
+    def _is_expected(self, name: str) -> bool:
+        is_declared = name in self._node.catalog.declarations.services
+        return is_declared or self._missing.cause_of(name) is not None
+
     async def worst_first(self, names: list[str]) -> list[ServiceHealth]:
-        """Return the states of the named services, in the order by health."""
-        return [row.health async for row in cooperatively(await self.rows(names))]
-
-    async def rows(
-        self, names: list[str], query: Query | None = None, order: str = "health"
-    ) -> list[ServiceRow]:
-        """Return the rows of the named services that match ``query``, in the given order."""
-        if query is not None:
-            names = await self._matching(names, query)
-
-        rules = self._node.catalog.routing_rules.items()
-        active = {service for service, rule in rules if rule.active_rollout}
-        if active:
-            # The ranking is stable, so a rollout comes first among equally healthy services.
-            names.sort(key=lambda name: name not in active)
-
-        keyed = list[tuple[Any, ServiceRow]]()
+        """Return the states of the named services by health, without their dependencies."""
+        places = list[tuple[Any, ServiceRow]]()
         async for name in cooperatively(names):
-            basis = self._basis_of(name)
-            row = self._rows.get(name)
-            if row is None or row.basis != basis:
-                row = await self._new_row(name, basis)
-            keyed.append((self._sort_key(row, order), row))
+            row = await self.row_of(name)
+            places.append((self.place_of(row, "health"), row))
 
-        ranked = await sorted_cooperatively(keyed, itemgetter(0))
-        return [row async for group in in_groups(ranked) for _, row in group]
+        ranked = await sorted_cooperatively(places, itemgetter(0))
+        return [row.health async for group in in_groups(ranked) for _, row in group]
+
+    async def row_of(self, name: str) -> ServiceRow:
+        basis = self._basis_of(name)
+        row = self._rows.get(name)
+        if row is None or row.basis != basis:
+            row = await self._new_row(name, basis)
+        return row
+
+    def place_of(self, row: ServiceRow, order: str) -> tuple[Any, ...]:
+        """Return a service's unique sort key in one of the ``ORDERS``. It ends with the name.
+
+        Among equal services, those with a rollout come first, and then the expected ones.
+        """
+        name = row.health.service
+        rule = self._node.catalog.routing(name)
+        has_rollout = rule is not None and rule.active_rollout is not None
+        return self._sort_key(row, order), not has_rollout, not self._is_expected(name), name
+
+    def with_evidence(self) -> set[str]:
+        """Return the services that may gain evidence without a log entry or a traffic report."""
+        return self._states.with_evidence().union(self._problems.dependencies)
+
+    def evidence_of(self, name: str) -> object | None:
+        """Extend ``ServiceStates.evidence_of`` with the depth of the failing dependencies."""
+        evidence = self._states.evidence_of(name)
+        depth = self._problems.depth_of(name)
+        return (evidence, depth) if depth else evidence
 
     def _sort_key(self, row: ServiceRow, order: str) -> Any:
         if order == "health":
@@ -207,14 +208,14 @@ class ServiceList:
     def _basis_of(self, name: str) -> object | None:
         """Return a value that stays equal while a service's row does, or None if there is none."""
         basis = self._states.basis_of(name)
-        # The row of a service with failing dependencies depends on the principal.
+        # The rank of a service with failing dependencies depends on other services.
         if basis is None or name in self._problems.dependencies:
             return None
         return basis, self._traffic.store.outline(name)
 
     async def _new_row(self, name: str, basis: object | None) -> ServiceRow:
         """Judge a service, and keep its row if later lists can tell whether it is still valid."""
-        health = await self.health_of(name)
+        health = (await in_slices(self._states.judge(name))).health
         store = self._traffic.store
         has_reports = store.outline(name) is not None
         with_trouble = msgspec.structs.replace(health, traffic=store.troubled_summary(name))
@@ -235,37 +236,19 @@ class ServiceList:
 
     async def health_of(self, name: str) -> ServiceHealth:
         """Return a service's state, with the failing dependencies that the principal may see."""
-        health = (await in_slices(self._states.judge(name))).health
-        names = list(filter(principal_may_inspect, self._problems.dependencies.get(name, ())))
+        return self.with_dependencies((await in_slices(self._states.judge(name))).health)
+
+    def with_dependencies(self, health: ServiceHealth) -> ServiceHealth:
+        """Add the failing dependencies that the principal may see to a service's explanation."""
+        dependencies = self._problems.dependencies.get(health.service, ())
+        names = list(filter(principal_may_inspect, dependencies))
         if not names or health.state not in ("degraded", "down"):
             return health
 
         why = f"{health.why} {explain_dependencies(names)}"
         return msgspec.structs.replace(health, why=why)
 
-    async def _matching(self, names: list[str], query: Query) -> list[str]:
-        """Return the services with an instance that matches ``query``, and replace the cache."""
-        catalog = self._node.catalog
-        before = self._matches.copy() if self._query == query else {}
-        known: dict[str, _Match] = {}
-
-        matching = list[str]()
-        async for name in cooperatively(names):
-            revision = catalog.service_revision(name)
-            tested_at, matches = before.get(name, _UNTESTED)
-            if tested_at != revision:
-                matches = await self._has_match(name, query)
-            known[name] = _Match(revision, matches)
-            if matches:
-                matching.append(name)
-
-        self._query = query
-        # Update the dict in place, because ``on_removal`` holds a reference to it.
-        self._matches.clear()
-        self._matches.update(known)
-        return matching
-
-    async def _has_match(self, name: str, query: Query) -> bool:
+    async def has_match(self, name: str, query: Query) -> bool:
         """Return True if any instance of a service matches the query.
 
         Like the search, this ignores the case of tags, zones and metadata, which people type.

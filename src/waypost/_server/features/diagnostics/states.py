@@ -204,24 +204,47 @@ class ServiceStates:
         crashing = self.losses.failed_starts.services()
         return {*self._faults.candidates(), *self._missing.causes(), *crashing}
 
+    def with_evidence(self) -> set[ServiceName]:
+        """Return the services that may gain evidence without a log entry or a traffic report."""
+        crashing = self.losses.failed_starts.services()
+        return {*self._faults.with_evidence(), *self._missing.called, *crashing}
+
+    def evidence_of(self, name: ServiceName) -> object | None:
+        """Return what ``judge`` reads besides the catalog and the stored traffic, or None.
+
+        The effect of a recent crash changes with time, so its evidence equals no other value.
+        """
+        if self._has_crashed(name):
+            return object()
+        evidence = *self._faults.evidence_of(name), name in self._missing.called
+        return evidence if any(evidence) else None
+
+    def _has_crashed(self, name: ServiceName) -> bool:
+        return name in self._node.catalog.crashes or self.losses.has_any(name)
+
     def basis_of(self, name: ServiceName) -> object | None:
         """Return a value that stays equal as long as a usable service's judgment does.
 
         The result is None after a recent crash or bad call, whose effect changes with time.
         """
-        catalog = self._node.catalog
-        if name in catalog.crashes or self.losses.has_any(name) or self._faults.is_candidate(name):
+        if self._has_crashed(name) or self._faults.is_candidate(name):
             return None
+
+        minimum = self._minimum_of(name)
         return (
-            self._revisions(name),
-            catalog.routing(name),
-            self._minimum_of(name),
+            *self._revisions(name),
+            self._node.catalog.routing(name),
+            minimum,
+            self._is_paused(name, minimum),
             self._traffic.store.troubled_summary(name),
             self._traffic.instance_calls.has_succeeded(name),
         )
 
     def judge(self, name: ServiceName) -> Steps[Judgment]:
-        """Return the state of a service. ``basis_of`` must cover everything that this reads."""
+        """Return the state of a service.
+
+        ``basis_of`` must cover everything that this reads, and so must the list in ``selections``.
+        """
         instances = yield from self._summarize(name)
         health = self._with_settings(name, instances.health)
         notes = self.losses.notes(name) | instances.failed
@@ -254,14 +277,16 @@ class ServiceStates:
     def _with_settings(self, name: ServiceName, health: ServiceHealth) -> ServiceHealth:
         """Add a service's declared minimum and its unmeasured versions."""
         minimum = self._minimum_of(name)
-        paused = minimum == 0 and is_paused(self._node.catalog, "services", name)
-        health = replace(health, min_instances=minimum, is_paused=paused)
+        health = replace(health, min_instances=minimum, is_paused=self._is_paused(name, minimum))
 
         rule = self._node.catalog.routing(name)
         if rule is not None and rule.unmeasured:
             unmeasured = tuple(version for version in health.versions if version in rule.unmeasured)
             health = replace(health, unmeasured=unmeasured)
         return health
+
+    def _is_paused(self, name: ServiceName, minimum: int | None) -> bool:
+        return minimum == 0 and is_paused(self._node.catalog, "services", name)
 
     def _minimum_of(self, name: ServiceName) -> int | None:
         catalog = self._node.catalog

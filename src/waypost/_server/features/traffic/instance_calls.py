@@ -104,6 +104,12 @@ class InstanceCalls:
         self._limit = SharedLimit(_HISTORIES_MAX)
         # When `expire` last discarded old reports. The queries use it as the current time.
         self._last_expiry_s = -inf
+        self._is_expiring = False
+
+    @property
+    def age(self) -> object:
+        """A value that stays equal as long as no reports expire."""
+        return object() if self._is_expiring else self._last_expiry_s
 
     def add(
         self, reporter: Reporter, name: ServiceName, rows: list[InstanceCounts], now_s: float
@@ -259,6 +265,7 @@ class InstanceCalls:
         if now_s - self._last_expiry_s < _EXPIRY_INTERVAL_S:
             return
         self._last_expiry_s = now_s
+        self._is_expiring = True
 
         since_s = now_s - RETAINED_S
         for name, service in list(self._services.items()):
@@ -277,3 +284,4 @@ class InstanceCalls:
             if is_idle:
                 del self._services[name]
             yield
+        self._is_expiring = False

@@ -227,6 +227,16 @@ class Traffic:
         yield from self._routes.expire(self._clock.now_s())
         yield from self.last_calls.expire()
 
+    @property
+    def age(self) -> object:
+        """A value that stays equal as long as only new reports change the figures and faults."""
+        return self.store.end, self.instance_calls.age
+
+    def has_any(self, name: ServiceName) -> bool:
+        """Return True if a service has figures, successes or faults, which end with ``age``."""
+        calls = self.instance_calls
+        return name in self.store.services or name in calls.unusual or calls.has_succeeded(name)
+
     def recent_calls(self, name: ServiceName) -> Steps[RecentCalls]:
         """Return a service's latest attempts. The caller must check the reader's grant."""
 

@@ -50,15 +50,16 @@ def status_of(
     identities: VisibleIdentities,
     http_port: int,
     https_port: int,
+    totals: tuple[int, int] | None,
 ) -> NodeStatus:
     """Return the status of a node.
 
     If ``grants`` are limited to a namespace, only the services and instances that they show are
-    counted.
+    counted. A caller that knows these two numbers passes them as ``totals``.
     """
     engine = node.engine.status
     unready_reason = node.unready_reason
-    services, instances = _totals(node.catalog, grants)
+    services, instances = totals or _totals(node.catalog, grants)
 
     return NodeStatus(
         node=node.name,
@@ -101,10 +102,15 @@ def _site_status(site: Site, grants: Grants) -> SiteStatus:
     return replace(site.status(), services=services, instances=instances)
 
 
+def knows_all_totals(grants: Grants) -> bool:
+    """Return True if the status counts all services for these grants, even the hidden ones."""
+    return grants.admin or not grants.namespace or may_see(grants, "")
+
+
 def _totals(catalog: Catalog, grants: Grants) -> tuple[int, int]:
     """Return the numbers of services and instances that a client with these grants may know."""
     table = catalog.services
-    if grants.admin or not grants.namespace or may_see(grants, ""):
+    if knows_all_totals(grants):
         return len(table), table.instance_count
 
     names = _visible_names(table.by_name, grants)

@@ -87,10 +87,10 @@ async def test_list_equals_a_fresh_judgment(seed: int) -> None:
         for _ in range(60):
             await change_something(server, random)
 
-            listed = await services.rows(NAMES)
+            listed = [await services.row_of(name) for name in NAMES]
             services._rows.clear()
 
-            assert listed == await services.rows(NAMES)
+            assert listed == [await services.row_of(name) for name in NAMES]
             shown = await services.with_traffic([row.health for row in listed])
             for row, health in zip(listed, shown, strict=True):
                 assert row.has_reports == (health.traffic is not None)

@@ -211,7 +211,7 @@ async def test_root_cause_comes_first_and_only_operators_see_dependencies() -> N
             report(server, service, consumer, a="500")
         await asyncio.sleep(4)
         problems = [each for each in server.node.problems.current() if each.service]
-        ranked = await server.features.diagnostics.services.worst_first(["api", "orders", "stock"])
+        ranked = (await server.features.diagnostics.overview(3)).services
         public = server.node.problems.current(with_private=False)
 
     assert [each.service for each in problems] == ["stock", "orders", "api"]

@@ -27,7 +27,7 @@ const IS_ALLOWED = { applications: may.view, cluster: may.viewCluster, keys: may
 const VIEWS = new Map(Object.entries({ ...LISTED, search, service, instance, site, balancing, consensus }));
 const REQUIRED = { service: ["service"], instance: ["service", "id"], site: ["site"] };
 const BY_NAMESPACE = ["overview", "applications", "history", "dependencies", "keys", "search"];
-const NAMESPACES_MS = 10000; // Namespaces rarely change, and listing them reads every service.
+const NAMESPACES_MS = 10000; // Namespaces rarely change.
 const LATE_MS = 3000; // After this wait for the status, the header no longer says "Connected".
 const [header, alarm, main] = ["header", "#alarm", "main"].map((each) => document.querySelector(each));
 const root = document.documentElement;
