@@ -11,9 +11,20 @@ postgresql, redis or wrk. 'python -m tests.measurements.deploys' has the rows th
 
 from collections.abc import Sequence
 
-from benchmarks.matrix import commands, lookups, proxies, python, registries, runner
+from benchmarks.matrix import (
+    commands,
+    keys,
+    locks,
+    lookups,
+    notifications,
+    proxies,
+    python,
+    registries,
+    runner,
+)
 
 GROUPS = [*commands.GROUPS, *python.GROUPS, *lookups.GROUPS, *registries.GROUPS, *proxies.GROUPS]
+GROUPS += [*keys.GROUPS, *locks.GROUPS, *notifications.GROUPS]
 
 
 def main(arguments: Sequence[str] = ()) -> int:

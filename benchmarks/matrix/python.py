@@ -44,7 +44,7 @@ _CALLS = {
 }
 
 
-def _interpreter(bench: Bench) -> tuple[int, Callable[..., None]]:
+def interpreter(bench: Bench) -> tuple[int, Callable[..., None]]:
     """Return the id of a Python process, and a function that repeats a statement in it."""
     bench.write("interpreter.py", _INTERPRETER)
     pipe = subprocess.PIPE
@@ -63,7 +63,7 @@ def python(bench: Bench, size: int) -> Iterator[Row]:
     """The Python client and the simple classes, with a service of N instances."""
     bench.serve(bench.nginx_line(), PORT)
     node = bench.node(items=(instance("big", number) for number in range(size)))
-    pid, execute = _interpreter(bench)
+    pid, execute = interpreter(bench)
     pids = [pid, node.pid]
     execute("import os; client = waypost.connect().blocking()")
     for policy in _POLICIES:
@@ -92,7 +92,7 @@ def follow(bench: Bench, size: int) -> Iterator[Row]:
     """A Python client with a disk cache, which watches N instances that change twice a second."""
     bench.serve(bench.nginx_line(), PORT)
     node = bench.node(items=(instance("big", number) for number in range(size)))
-    pid, execute = _interpreter(bench)
+    pid, execute = interpreter(bench)
     execute("client = waypost.connect().blocking(); events = client.watch('big').__enter__()")
     execute("next(events)", size)
 
@@ -111,7 +111,7 @@ def calls(bench: Bench, _: int) -> Iterator[Row]:
     run = f"waypost run safe --port {PORT} --mtls --mtls-port 9443 -- {bench.nginx_line()}"
     provider = bench.serve(run, 9443)
     until(lambda: node.usable() == 2)
-    pid, execute = _interpreter(bench)
+    pid, execute = interpreter(bench)
 
     def rows(url: str, suffix: str, **fields: str) -> Iterator[Row]:
         for name, statement in _CALLS.items():
