@@ -18,7 +18,8 @@ import logging
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -51,8 +52,11 @@ STARTING_NS: Final = 3_000_000_000
 # The maximum number of names in a message, which keeps the message on a few lines.
 NAMES_MAX: Final = 5
 
-# The most problems of one kind that `itemized` names. Its cost grows with the square of the number.
+# The most problems of one kind and cause that `itemized` names. The nodes exchange all of them.
 ITEMIZED_MAX: Final = 200
+
+# How many names get a problem of their own, before a summary stands for the others.
+_SINGLES_MAX: Final = ContextVar("single problems", default=NAMES_MAX)
 
 # The number of logged events that are retained. It covers several outages in little memory.
 RECENT_MAX: Final = 200
@@ -140,10 +144,6 @@ class _LoggedEvent(NamedTuple):
 
 def _shows_all(_name: str) -> bool:
     return True
-
-
-def _is_not_in(names: Container[str], name: str) -> bool:
-    return name not in names
 
 
 class Problems:
@@ -252,30 +252,10 @@ class Problems:
             problems = cause.merged_into(problems)
         return by_severity(problems)
 
-    def itemized(self) -> Generator[None, None, list[NodeProblem]]:
-        """Return the current problems, with a problem for each name instead of a summary.
-
-        The function yields between its steps, for ``in_slices``.
-        """
-        problems = self.current()
-        for kind in sorted({summary.kind for summary in summaries_in(problems)}):
-            page = [problem for problem in problems if problem.kind == kind]
-            problems = [problem for problem in problems if problem.kind != kind]
-
-            # Hide the names that have their problems, so that the finder names the next few.
-            named = set[str]()
-            while (summaries := summaries_in(page)) and len(named) < ITEMIZED_MAX:
-                singles = [problem for problem in page if problem not in summaries]
-                names = set(map(affected_by, singles)) - named
-                if not names:  # The finder does not filter by these names.
-                    break
-                problems += singles
-                named |= names
-                yield
-                others = self.current(shows=partial(_is_not_in, named))
-                page = [problem for problem in others if problem.kind == kind]
-            problems += page
-        return by_severity(problems)
+    def itemized(self) -> list[NodeProblem]:
+        """Return the current problems, with a problem for each name instead of a summary."""
+        with _SINGLES_MAX.set(ITEMIZED_MAX):
+            return self.current()
 
     def of_service(self, name: str, shows_identity: Shows | None = None) -> list[NodeProblem]:
         """Return the current problems that name a service, the most severe first.
@@ -408,6 +388,12 @@ def listed(names: Sequence[str]) -> str:
     return ", ".join(names[:NAMES_MAX]) + more
 
 
+def split_for_summary(names: list[str]) -> tuple[list[str], list[str]]:
+    """Return the first names, which get a problem each, and the others, which share one."""
+    count = _SINGLES_MAX.get()
+    return names[:count], names[count:]
+
+
 def per_service(
     kind: str,
     severity: Severity,
@@ -429,14 +415,13 @@ def per_service(
         notes: A short remark, or "", for each affected service.
         rank: Returns the sort key of a service. The lowest ranks get problems of their own.
     """
-    names = sorted(notes, key=lambda name: (rank(name), name))
-    for name in names[:NAMES_MAX]:
+    singles, others = split_for_summary(sorted(notes, key=lambda name: (rank(name), name)))
+    for name in singles:
         argument = command_argument(name)
         text = message.format(f"{name} {notes[name]}".strip(), argument)
         command = f"waypost describe {argument}"
         yield NodeProblem(kind, severity, text, subject, name, command, scope="clients")
 
-    others = names[NAMES_MAX:]
     if others:
         first_sentence, _, _ = message.partition(".")
         text = first_sentence.format(listed(others)) + "."

@@ -3,6 +3,7 @@
 import asyncio
 import socket
 import ssl
+from collections.abc import Iterable
 
 import pytest
 import uvloop
@@ -10,7 +11,14 @@ import uvloop
 from tests.support.waiting import wait_until
 from waypost._base.protocol.problems import NodeProblem
 from waypost._server.features.diagnostics.monitor import WINDOW_NS, RecentIncrease
-from waypost._server.runtime.problems import NAMES_MAX, STARTING_NS, Problems, per_service
+from waypost._server.runtime.problems import (
+    ITEMIZED_MAX,
+    NAMES_MAX,
+    STARTING_NS,
+    Problems,
+    Shows,
+    per_service,
+)
 
 
 def test_lasting_problem_is_logged_once_and_a_brief_one_never(
@@ -82,6 +90,23 @@ def test_service_that_moves_into_a_summary_is_not_resolved(
     assert [each for each in caplog.messages if "Resolved" in each] == [
         "Resolved ServiceDown: www."
     ]
+
+
+def test_itemizing_examines_each_service_once() -> None:
+    problems = Problems(0)
+    names = [f"s{number:03}" for number in range(ITEMIZED_MAX + 10)]
+    examined = list[str]()
+
+    def finder(shows: Shows, _: Shows | None) -> Iterable[NodeProblem]:
+        examined.extend(names)
+        notes = dict.fromkeys(filter(shows, names), "")
+        return per_service("ServiceDown", "error", "", "{0}.", notes)
+
+    problems.add_filtered(finder)
+
+    assert [problem.service for problem in problems.itemized()] == [*names[:ITEMIZED_MAX], ""]
+    assert len(examined) == len(names)
+    assert len(problems.current()) == NAMES_MAX + 1
 
 
 def test_private_problems_are_hidden_on_request() -> None:

@@ -37,7 +37,7 @@ from waypost._server.features.diagnostics.crashes import LOOP_CRASHES, clock_tex
 from waypost._server.registry.metrics import Metric, metric
 from waypost._server.registry.node import Node
 from waypost._server.runtime.chunking import Steps, cooperatively, sorted_cooperatively
-from waypost._server.runtime.problems import NAMES_MAX, Shows, listed
+from waypost._server.runtime.problems import Shows, listed, split_for_summary
 from waypost.model import Revision, ServiceName
 
 # How long a replica must run, after a failure, until it counts toward the worker's minimum.
@@ -446,11 +446,11 @@ class ProgramStates:
         plural = "jobs" if kind.startswith("Job") else "workers"
         command = f"waypost list {plural} --namespace /"
 
-        for name in names[:NAMES_MAX]:
+        singles, others = split_for_summary(names)
+        for name in singles:
             text = f"{message.format(name)} {self._faulty[name][state]}".strip()
             yield NodeProblem(kind, severity, text, subject=name, command=command, scope="clients")
 
-        others = names[NAMES_MAX:]
         if others:
             text = message.format(listed(others))
             yield NodeProblem(kind, severity, text, subject="", command=command, scope="clients")

@@ -17,7 +17,6 @@ from waypost._server.features.diagnostics.cluster_problems import (
 from waypost._server.features.diagnostics.node_reports import NodeReports
 from waypost._server.features.notifier.ledger import ENDED_S, Entry, Key
 from waypost._server.registry.node import Node
-from waypost._server.runtime.chunking import in_slices
 from waypost._server.runtime.problems import summaries_in, trouble_of
 
 # The timeout for another node's response. Nobody waits for a round, so a busy node gets time.
@@ -57,7 +56,7 @@ async def survey_problems(
             by_node[report.name] = _relevant(report.name, report.problems or [])
 
     # All nodes summarize the same services and programs, so this node can name them for all.
-    own = await in_slices(node.problems.itemized())
+    own = node.problems.itemized()
     by_node[node.name] = [problem for problem in own if problem.kind != "NoQuorum"]
     by_node[node.name] += _brief_problems(node, own)
     silent = {name for name in members if name not in by_node}
