@@ -63,7 +63,7 @@ def waiters(bench: Bench, size: int) -> Iterator[Row]:
     execute("from turns import hold, take_turns")
     execute(f"many = [connect() for _ in range({size})]")
 
-    turns = max(2, 200 // size)
+    turns = max(2, 80 // size)
     for name, takers in {"tasks": f"[client] * {size}", "clients": "many"}.items():
         statement = f"await asyncio.gather(*(take_turns(each, {turns}) for each in {takers}))"
         action = partial(executors["asyncio"], statement)
@@ -107,7 +107,9 @@ def _workers(count: int, *, singleton: bool = True) -> str:
     """Return a ``services.toml`` whose workers each leave a file when they start."""
     text = 'source = "shop"\n'
     for number in range(count):
-        text += f"[workers.w{number}]\ncommand = \"sh -c 'touch started{number}; sleep 600'\"\n"
+        text += (
+            f"[workers.w{number}]\ncommand = \"sh -c 'touch started{number}; exec sleep 600'\"\n"
+        )
         text += f"singleton = {str(singleton).lower()}\n"
     return text
 
@@ -175,8 +177,8 @@ def standbys(bench: Bench, size: int) -> Iterator[Row]:
 
 GROUPS = (
     Group(locks, (10, 500)),
-    Group(waiters, (4, 150)),
+    Group(waiters, (4, 80)),
     Group(sessions, (20, 600)),
-    Group(singletons, (3, 60)),
-    Group(standbys, (2, 6)),
+    Group(singletons, (3, 40)),
+    Group(standbys, (2, 4)),
 )

@@ -50,4 +50,4 @@ def notifier(bench: Bench, size: int) -> Iterator[Row]:
     yield from round_rows("", side="no notifier")
 
 
-GROUPS = (Group(notifier, (4, 2_000)),)
+GROUPS = (Group(notifier, (4, 1_000)),)

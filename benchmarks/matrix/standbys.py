@@ -18,12 +18,15 @@ from waypost._client.blocking import current_core
 from waypost._client.keys.lock_attempt import LockAttempt
 
 _MACHINES = "m1", "m2", "m3"
-_PLACEMENT = Placement(version="r1", folder="/srv/shop/r1", replicas=1, build="1", deploy=1)
+_VERSION = "r1-0a1b2c"
+_PLACEMENT = Placement(version=_VERSION, folder="/srv/shop/r1", replicas=1, build="1", deploy=1)
 
 
 async def _replica(server: str, name: str, machine: str) -> None:
     with patch("socket.gethostname", return_value=machine):
-        recorder = Recorder(name, "worker", {"server": server, "namespace": None, "version": "r1"})
+        recorder = Recorder(
+            name, "worker", {"server": server, "namespace": None, "version": _VERSION}
+        )
     recorder.open()
 
     async with waypost.connect(server, cache_dir=None) as registry:
