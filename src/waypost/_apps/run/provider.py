@@ -90,14 +90,12 @@ class AddressProvider(_Provider):
         if self._is_permanent:
             self._lifecycle.stop("disconnect")
 
-    def refused(self, name: str, error: WaypostError) -> None:
-        registration = self._lifecycle.registrar.registration
-        is_final = registration is None or registration.error is not None
+    def refused(self, name: str, error: WaypostError, *, is_final: bool) -> None:
         if is_final:
             self._error = error
             self._lifecycle.stop("leave")
-        else:  # The client keeps retrying.
-            super().refused(name, error)
+        else:
+            super().refused(name, error, is_final=is_final)
 
 
 class ProgramProvider(_Provider):

@@ -325,7 +325,8 @@ class Registrar:
         if not self.is_refused:
             self.is_refused = True
             self._is_announced = False
-            self._events.refused(self._server.settings.name, error)
+            is_final = self.registration is None or self.registration.error is not None
+            self._events.refused(self._server.settings.name, error, is_final=is_final)
 
     def stop_check_log(self) -> None:
         if self._check_log is not None:

@@ -80,8 +80,9 @@ class Events:
     def registered(self, instance: Instance, library: str) -> None:
         log.announce(announcement(instance, library))
 
-    def refused(self, name: str, error: WaypostError) -> None:
-        log.error("%s is running but could not be registered. %s", name, error)
+    def refused(self, name: str, error: WaypostError, *, is_final: bool) -> None:
+        outlook = "" if is_final else " The client will keep retrying."
+        log.error("%s is running but could not be registered.%s %s", name, outlook, error)
 
     def updated(self) -> None:
         """Handle the end of an attempt to bring the registry up to date."""
