@@ -737,8 +737,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "S5",
         "session-owner-is-not-checked",
         "waypost._server.catalog.access.permissions",
-        'is_own = session.startswith(session_of(identity.name, ""))',
-        "is_own = True",
+        'if not session.startswith(session_of(identity.name, "")):',
+        "if False:",
         ("simulate",),
     ),
     # Restarts
