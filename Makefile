@@ -138,11 +138,12 @@ dist: $(VENV)/.packaging  ## Build the sdist and the wheel in dist/, and test th
 	$(BIN)/python -m tests.dist
 
 # uv resolves for all platforms and Python versions together. The result needs only pip.
+# The image's lock is independent, so that no library of the tests holds it back.
 COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version 3.15 --no-annotate \
 	--custom-compile-command 'make lock' $(UPGRADE) pyproject.toml
 lock: $(VENV)/.packaging  ## Update the locked versions after a change of pyproject.toml (UPGRADE=--upgrade)
 	$(COMPILE) examples/shop/requirements.txt --all-extras --group dev --group xds-decoder --group docs --group packaging --output-file $(LOCK)
-	printf '%s\n' patchelf setuptools | $(COMPILE) - --constraint $(LOCK) --generate-hashes --output-file requirements/image.txt \
+	printf '%s\n' patchelf setuptools | $(COMPILE) - --generate-hashes --output-file requirements/image.txt \
 		$(addprefix --extra=,consul etcd kubernetes notify xds zookeeper)
 
 format: $(STAMP)  ## Format in place

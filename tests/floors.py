@@ -1,10 +1,12 @@
-"""Test the base install, and the oldest version of every dependency that pyproject.toml allows.
+"""Test the base install, the oldest version of every dependency, and the versions in the image.
 
     .ci/full floors
 
 Waypost is installed into a clean environment. Each stage then installs the lower bounds of some
 extras and runs the tests that exercise them. There are several stages because some extras need
 newer versions of packages that others also use.
+
+The image has its own lock, which can be ahead of the one that the other tests use.
 """
 
 import os
@@ -50,6 +52,18 @@ NEEDS_FRAMEWORKS = (
     "tests/system/proxy/test_validators.py",
 )
 """These tests import web frameworks or Playwright, which would upgrade the packages under test."""
+TLS_TESTS = (
+    "tests/system/cli/test_ca.py",
+    "tests/unit/apps/proxy/test_inbound.py",
+    "tests/unit/base/net/test_tls.py",
+    "tests/unit/base/protocol/access",
+    "tests/unit/client/link/test_node_tls.py",
+    "tests/unit/server/api/rest/test_https.py",
+    "tests/unit/server/cluster/test_peer_credentials.py",
+    "tests/unit/server/features/access/test_workload_logins.py",
+    "tests/unit/server/pki",
+)
+"""These run on the image's versions, because the other lock holds back cryptography."""
 
 
 class Stage(NamedTuple):
@@ -185,10 +199,19 @@ def check_floors(python: Path, wheel: Path) -> None:
         run(python, *PYTEST, *options, *selection, *stage.tests)
 
 
+def check_image_versions(python: Path, wheel: Path) -> None:
+    install(python, "--requirement", "requirements/image.txt")
+    locked = installed(python)
+    install(python, wheel, "--group", "test")
+    assert not (replaced := locked - installed(python)), f"The tests' tools replaced {replaced}"
+    run(python, *PYTEST, "--numprocesses", "2", "-m", "not prove", *TLS_TESTS)
+
+
 def main(directory: Path) -> None:
     wheel = build_wheel(directory)
     check_beside_old_application(create_environment(directory / "application"), wheel)
     check_floors(create_environment(directory / "floors"), wheel)
+    check_image_versions(create_environment(directory / "image"), wheel)
 
 
 if __name__ == "__main__":
