@@ -21,11 +21,11 @@ jobs:
       image: python:3.15  # Debian, as root.
       options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # The tests install the earlier releases from the history.
       - run: git config --global --add safe.directory "$PWD"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

@@ -23,7 +23,7 @@ jobs:
       image: python:3.15  # Debian, as root
       options: --privileged --init  # Some tests create network namespaces, or leave orphans to PID 1.
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0  # The tests install the earlier releases from the history.
       - run: git config --global --add safe.directory "$PWD"
@@ -40,8 +40,8 @@ jobs:
       run:
         shell: bash
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - name: Install
@@ -55,8 +55,8 @@ jobs:
     runs-on: macos-latest  # It has GNU Make 3.81 and the BSD tools.
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - run: make help demo
@@ -65,8 +65,8 @@ jobs:
     runs-on: ubuntu-latest  # It has Docker, Go, kind, kubectl and Helm.
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
-      - uses: actions/setup-python@v5
+      - uses: actions/checkout@v7
+      - uses: actions/setup-python@v7
         with:
           python-version-file: .python-version
       - name: Create the cluster
