@@ -298,11 +298,10 @@ def consul(program: str) -> Iterator[Server]:
     with Processes() as processes:
         certificate, key = processes.certificate()
         config = {
-            "ports": ports | dict.fromkeys(("http", "dns", "serf_wan", "grpc"), -1),
-            "cert_file": certificate,
-            "key_file": key,
+            "ports": ports | dict.fromkeys(("http", "dns", "serf_wan", "grpc", "grpc_tls"), -1),
+            "tls": {"https": {"cert_file": certificate, "key_file": key}},
             "acl": {"enabled": True, "default_policy": "deny"}
-            | {"tokens": {"master": token, "agent": token}},
+            | {"tokens": {"initial_management": token, "agent": token}},
             "performance": {"raft_multiplier": 1},
             # On a busy machine, 100 handshakes can exceed the default timeout of 5 s.
             "limits": {
