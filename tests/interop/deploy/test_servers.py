@@ -67,7 +67,8 @@ async def test_server_responds_while_it_drains(where: str) -> None:
 @pytest.mark.parametrize(
     ("server", "options"),
     [
-        ("uvicorn", ""),
+        # uvicorn 1.0 abandons the restart if a new worker needs over 5 s, as on a busy machine.
+        ("uvicorn", "--timeout-worker-healthcheck 60"),
         ("granian", "--respawn-interval 2"),
         ("gunicorn", ""),
         ("gunicorn", "--workers 1 --max-requests 20"),

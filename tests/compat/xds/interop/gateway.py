@@ -24,7 +24,7 @@ class WebProvider:
         self.name, self.fault, self.requests = name, "", 0
         self.host = b""
         (self.port,) = free_ports(1)
-        options |= {"interface": "asgi3", "lifespan": "off", "ws": "wsproto", "log_config": None}
+        options |= {"interface": "asgi3", "lifespan": "off", "log_config": None}
         options["proxy_headers"] = False  # Report the scheme of the connection itself.
         self._server = uvicorn.Server(uvicorn.Config(self._serve, port=self.port, **options))
         self._thread = threading.Thread(target=self._server.run, daemon=True)
