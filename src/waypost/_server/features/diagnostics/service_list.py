@@ -1,7 +1,7 @@
 """List and sort the services with their states, as the principal may see them."""
 
 from collections.abc import Callable, Iterable
-from operator import itemgetter
+from operator import attrgetter
 from typing import Any, Final
 
 import msgspec
@@ -165,13 +165,15 @@ class ServiceList:
 
     async def worst_first(self, names: list[str]) -> list[ServiceHealth]:
         """Return the states of the named services by health, without their dependencies."""
-        places = list[tuple[Any, ServiceRow]]()
-        async for name in cooperatively(names):
-            row = await self.row_of(name)
-            places.append((self.place_of(row, "health"), row))
+        rules = self._node.catalog.routing_rules.items()
+        active = {service for service, rule in rules if rule.active_rollout}
+        if active:
+            # A stable sort gives the order of `place_of`, in about half of the time.
+            names = sorted(names, key=lambda name: name not in active)
 
-        ranked = await sorted_cooperatively(places, itemgetter(0))
-        return [row.health async for group in in_groups(ranked) for _, row in group]
+        rows = [await self.row_of(name) async for name in cooperatively(names)]
+        ranked = await sorted_cooperatively(rows, attrgetter("rank"))
+        return [row.health async for group in in_groups(ranked) for row in group]
 
     async def row_of(self, name: str) -> ServiceRow:
         basis = self._basis_of(name)
