@@ -132,6 +132,7 @@ class Deployment:
         """Write a configuration with the addresses of each listener, and return the command."""
         lines = [
             "daemon off; master_process off; pid nginx.pid; error_log stderr;",
+            "user root;",  # Unused without workers, but the default group may not exist.
             "events { worker_connections 16384; }",
             "http { access_log off; keepalive_requests 1000000; ssl_protocols TLSv1.3;",
             f"ssl_certificate {self.certificate}; ssl_certificate_key {self.key};",
