@@ -221,7 +221,7 @@ class Bench(Processes):
         kinds = "client_body", "proxy", "fastcgi", "uwsgi", "scgi"
         self.write(
             "nginx.conf",
-            f"""daemon off; master_process off; pid nginx.pid; error_log stderr;
+            f"""daemon off; master_process off; pid nginx.pid; error_log stderr; user root;
             events {{ worker_connections 8192; }}
             http {{ access_log off; keepalive_requests 1000000; client_max_body_size 0;
               {" ".join(f"{kind}_temp_path temp;" for kind in kinds)}

@@ -1,9 +1,8 @@
 """An HTTP/1.1 server connection that passes requests to a dispatcher in order.
 
 The connection is hand-written because no ASGI server fits. Granian lowercases response header
-names, which breaks some scripts (see ``responses``). Uvicorn does not limit the size of the request
-head, drops the body of requests that offer an HTTP/2 upgrade (as Java's client does), and makes a
-read about 20% more expensive.
+names, which breaks some scripts (see ``responses``). Uvicorn drops the body of requests that offer
+an HTTP/2 upgrade (as Java's client does), and makes a read about 20% more expensive.
 
 The proxy's ``h1_server`` does not fit either, and shares only ``request_parser``. It parses all
 input as it arrives, whereas this connection answers from a cache of parsed requests (``repeated``),
