@@ -21,6 +21,7 @@ from waypost._server.runtime.chunking import (
     in_groups,
     in_slices,
     list_cooperatively,
+    pause,
     sorted_cooperatively,
 )
 from waypost.model import Instance, Query
@@ -171,16 +172,24 @@ class ServiceList:
             # A stable sort gives the order of `place_of`, in about half of the time.
             names = sorted(names, key=lambda name: name not in active)
 
-        rows = [await self.row_of(name) async for name in cooperatively(names)]
+        rows = list[ServiceRow]()
+        async for group in in_groups(names):
+            for name in group:
+                row = self._valid_row(name)
+                if row is None:
+                    row = await self._new_row(name)
+                    await pause()
+                rows.append(row)
+
         ranked = await sorted_cooperatively(rows, attrgetter("rank"))
         return [row.health async for group in in_groups(ranked) for row in group]
 
     async def row_of(self, name: str) -> ServiceRow:
-        basis = self._basis_of(name)
+        return self._valid_row(name) or await self._new_row(name)
+
+    def _valid_row(self, name: str) -> ServiceRow | None:
         row = self._rows.get(name)
-        if row is None or row.basis != basis:
-            row = await self._new_row(name, basis)
-        return row
+        return row if row is not None and row.basis == self._basis_of(name) else None
 
     def place_of(self, row: ServiceRow, order: str) -> tuple[Any, ...]:
         """Return a service's unique sort key in one of the ``ORDERS``. It ends with the name.
@@ -215,8 +224,9 @@ class ServiceList:
             return None
         return basis, self._traffic.store.outline(name)
 
-    async def _new_row(self, name: str, basis: object | None) -> ServiceRow:
+    async def _new_row(self, name: str) -> ServiceRow:
         """Judge a service, and keep its row if later lists can tell whether it is still valid."""
+        basis = self._basis_of(name)
         health = (await in_slices(self._states.judge(name))).health
         store = self._traffic.store
         has_reports = store.outline(name) is not None
