@@ -13,6 +13,7 @@ from msgspec.structs import replace
 import waypost
 from tests.virtual.deployment import Deployment, advance
 from tests.virtual.programs import Node, Program
+from tests.virtual.world import Process
 from waypost._base.protocol.native import wire
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
@@ -240,6 +241,35 @@ async def test_client_stays_while_no_node_has_a_quorum(scene: Scene) -> None:
 
     assert writers.slowest_s > 0.55
     assert (scene.opened, scene.moves) == (1, 0)
+
+
+async def test_client_stays_with_a_node_that_reaches_only_etcd(
+    deployment: Deployment, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await deployment.start_cluster(engine="etcd")
+    await advance(2)
+    scene = Scene(deployment, monkeypatch)
+    node, *others = deployment.nodes
+    writers = await scene.start(node)
+
+    # The distance makes every write wait for long enough to cause a question.
+    with scene.link(node, *others), scene.link(writers, node, delay_s=0.11, is_steady=True):
+        await advance(3)
+
+    assert writers.slowest_s > 0.2
+    assert (scene.opened, scene.moves) == (0, 0)
+
+
+async def test_slow_disks_cause_no_connection(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writers = await scene.start(scene.deployment.followers[0])
+
+    monkeypatch.setattr(Process, "disk_delay_s", lambda _: 0.6)
+    await advance(4)
+
+    assert writers.slowest_s > 0.6
+    assert (scene.opened, scene.moves) == (0, 0)
 
 
 async def test_long_request_causes_no_connection(scene: Scene) -> None:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from waypost._base.net.silence import silence_timeout
+from waypost._server.cluster.engine_factory import ETCD
 from waypost._server.cluster.peer_health import REPORT_EVERY_S, PeerHealth
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.registry.node import Node
@@ -73,7 +74,7 @@ class PeerContact:
         return is_missing and self._node.leader not in ("", name)
 
     async def is_stranded(self) -> bool:
-        """Return True if this node reaches neither a quorum of the members nor its log."""
+        """Return True if this node reaches neither a quorum of the members nor etcd."""
         reached_ago_ms = (self._node.clock() - self._reached_ns) // 1_000_000
         if min(reached_ago_ms, self._node.age_ms) < _RECENT_MS:
             return False
@@ -90,30 +91,31 @@ class PeerContact:
         limit_s = _QUORUM_S if self._node.ticker.is_prompt else _OVERLOADED_QUORUM_S
         limit_s += max(map(self._peers.round_trip_s, others), default=0)
 
-        # The probes succeed during an election or with a slow disk, when the barrier would wait.
-        # The barrier succeeds on the etcd engine, where a node can work without its peers.
+        # Unlike a read of the log, the probes also succeed during an election or on a slow disk.
         probes = {self._probe(nid).is_answered for nid in others}
-        barrier = asyncio.create_task(self._passes_barrier())
-        pending = {barrier, *probes}
+        etcd_read = asyncio.create_task(self._reaches_etcd())
+        pending = {etcd_read, *probes}
         try:
             async with silence_timeout(limit_s):
                 while pending and needed > 0:
                     done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
                     passed = [task for task in done if task.result()]
-                    needed = 0 if barrier in passed else needed - len(passed)
+                    needed = 0 if etcd_read in passed else needed - len(passed)
         except TimeoutError:
             return True
         finally:
-            barrier.cancel()
+            etcd_read.cancel()
 
         if needed <= 0:
             self._reached_ns = self._node.clock()
         return needed > 0
 
-    async def _passes_barrier(self) -> bool:
-        with suppress(WaypostError):
-            await self._node.barrier()
-            return True
+    async def _reaches_etcd(self) -> bool:
+        """Return True if the log is in etcd and can be read. The node then needs no peers."""
+        if self._engine.status.engine == ETCD:
+            with suppress(WaypostError):
+                await self._node.barrier()
+                return True
         return False
 
     def _probe(self, nid: int) -> _Probe:
