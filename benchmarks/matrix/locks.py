@@ -169,6 +169,7 @@ def standbys(bench: Bench, size: int) -> Iterator[Row]:
     yield Row("A standby, per second", idle, pids, size * _IDLE_S)
 
     def take_over() -> None:
+        assert active.poll() is None, "The active replica has already lost its lock."
         active.terminate()
         until((bench.directory / "started0").exists, 0.01)
 
