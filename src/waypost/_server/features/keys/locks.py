@@ -55,7 +55,8 @@ class LockOperations:
             self._node.sessions.untrack(session_of(session.id))
             return LockState()
 
-        require(PutKey(session.key, b"", acquire=session.id))
+        taking = PutKey(session.key, b"", acquire=session.id)
+        require(taking)
         if self._node.restore.is_pending:  # That entry will end the locks of the backup.
             raise Unavailable(f"{PENDING} Try again in a moment.")
 
@@ -67,6 +68,7 @@ class LockOperations:
             except asyncio.CancelledError:
                 self._withdraw(session)
                 raise
+            require(taking)  # The grant may have been removed during the wait.
 
         token = self._token_of(session)
         return LockState(token) if token else LockState(why=self._why_not_held(session))
