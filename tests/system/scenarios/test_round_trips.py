@@ -121,6 +121,7 @@ async def _distant_registry(
         await deployment.deploy(service, replicas=2)
 
     monkeypatch.setenv("WAYPOST", await deployment.identity("admin", Grants(admin=True)))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     monkeypatch.chdir(tmp_path)
     Path("app.toml").write_text(APPLICATION)
     for line in "apply app.toml", "key put colour red", "rollout start orders --to 2 --no-wait":
