@@ -13,8 +13,10 @@ from tests.support.waiting import wait_until
 from tests.virtual.deployment import Deployment, advance
 from waypost._base.protocol.access.identities import Grants
 from waypost._base.protocol.native.admin_wire import AccessRequest
+from waypost._base.protocol.native.locks import LockRequest, LockState
 from waypost._client.admin import request_access
-from waypost._client.keys.lock_attempt import LockAttempt
+from waypost._client.keys.lock_attempt import UNANSWERED_MAX, LockAttempt
+from waypost._server.features.keys.locks import LockOperations
 
 pytestmark = pytest.mark.virtual_time
 
@@ -298,3 +300,42 @@ async def test_many_waits_do_not_hold_back_the_renewals(
             own.check()
 
         assert all(await waiters)
+
+
+async def test_waiter_sends_few_requests_to_a_node_that_falls_behind(
+    registry: waypost.Registry, rival: waypost.Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle = LockOperations.handle
+    backlog = list[LockRequest]()
+    has_caught_up = asyncio.Event()
+
+    async def handle_later(self: LockOperations, request: LockRequest) -> LockState:
+        if request.action == "acquire":
+            backlog.append(request)
+            await has_caught_up.wait()
+        return await handle(self, request)
+
+    async with rival.lock(NAME):
+        monkeypatch.setattr(LockOperations, "handle", handle_later)
+        taking = asyncio.create_task(take(registry))
+        await advance(30)
+        unanswered = len(backlog)
+        has_caught_up.set()
+
+    assert await taking
+    assert unanswered == UNANSWERED_MAX
+
+
+async def test_slow_responses_only_delay_a_lock(
+    registry: waypost.Registry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    handle = LockOperations.handle
+
+    async def respond_slowly(self: LockOperations, request: LockRequest) -> LockState:
+        state = await handle(self, request)
+        await advance(6.5)  # The lock is lost after 8 s without a confirmation.
+        return state
+
+    monkeypatch.setattr(LockOperations, "handle", respond_slowly)
+
+    assert await take(registry, hold_s=20)

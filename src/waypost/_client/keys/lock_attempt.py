@@ -1,8 +1,8 @@
 """One attempt to hold a lock, from the wait in the queue until the release.
 
-The attempt sends a request every second, whether or not the earlier ones have had a response, so a
-hanging node delays nothing. Each response with the token moves the deadline, which counts from the
-sending of its request.
+The attempt sends a request every second, without waiting for the earlier responses. Each response
+with the token moves the deadline, which counts from the sending of its request. A waiter skips its
+requests while its node is behind, so that the waiters cannot crowd out the holder's renewals.
 
 Invariant: Once the deadline has passed, the lock is lost for good, whatever response arrives.
 """
@@ -14,6 +14,7 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from math import ceil, inf
+from operator import countOf
 from typing import Final
 
 from waypost._base.os.boot_clock import boot_clock_s
@@ -47,6 +48,10 @@ log = SafeLogger("waypost.client")
 # The most requests that wait for a lock at the node. Further waiters only ask once a second, as
 # they would otherwise use up the connection's requests, and hold back the renewals.
 _LONG_POLLS_MAX: Final = UNDER_WAY_MAX // 2
+
+# The most requests of a waiter that its node has not responded to. Up to a round trip of 2 s, one
+# of them is always at the node, which can therefore pass on the lock at once.
+UNANSWERED_MAX: Final = 3
 
 
 class Locks:
@@ -143,12 +148,14 @@ class LockAttempt:
         self._is_unanswered = False  # Whether the registry has not responded for a long time.
         self._has_waited = False
         self._has_sent = False
+        self._is_granted = False  # Whether the latest response had a token.
 
+        self._skipped_at = -inf  # When a request was last left out.
         self._gives_up_at = inf
         self._responded_at = 0.0
         self._acquired: asyncio.Future[None]
         self._timer: asyncio.TimerHandle | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: dict[asyncio.Task[None], NodeConnection] = {}  # The unanswered requests.
 
     @property
     def loss(self) -> LockLost | None:
@@ -219,18 +226,26 @@ class LockAttempt:
         self.ask()
 
     def ask(self) -> None:
-        """Send a request, unless the client is disconnected."""
+        """Send a request, unless the client is disconnected or its node is behind."""
         connection = self._locks.channel.connection
         if connection is None:
+            return
+
+        # With a token, the next request is due as long as its response can be in time.
+        limit = ceil(self._trusted_s) if self._is_granted else UNANSWERED_MAX
+        if not self.token and countOf(self._tasks.values(), connection) >= limit:
+            self._skipped_at = boot_clock_s()
             return
 
         long_polls = self._locks.long_polls
         may_wait = not self.token and len(long_polls) < _LONG_POLLS_MAX
         wait_s = min(RENEW_S, self._wait_left_s()) if may_wait else 0
         task = start_task("lock", lambda: self._confirm(connection, wait_s))
-        for tasks in (self._tasks, long_polls) if wait_s else (self._tasks,):
-            tasks.add(task)
-            task.add_done_callback(tasks.discard)
+        self._tasks[task] = connection
+        task.add_done_callback(self._tasks.pop)
+        if wait_s:
+            long_polls.add(task)
+            task.add_done_callback(long_polls.discard)
 
     async def _await_first_connection(self) -> None:
         """Wait for one attempt at each address, and raise an error that no wait would repair."""
@@ -273,15 +288,11 @@ class LockAttempt:
         """Send one request, and act on its response."""
         is_renewal = bool(self.token)
         request = self._request("renew" if is_renewal else "acquire", wait_s)
-        lost_at = boot_clock_s() + self._trusted_s
+        sent_at = boot_clock_s()
         try:
             require_keys(connection)
             self._has_sent = True
-            # A later response would give a lock that is lost before its next renewal.
-            async with asyncio.timeout(self._trusted_s - RENEW_S):
-                state = decode_lock_state(await connection.request(wire.LOCK, wire.encode(request)))
-        except TimeoutError:
-            return
+            state = decode_lock_state(await connection.request(wire.LOCK, wire.encode(request)))
         except Unavailable as error:
             self._error = error
             return
@@ -289,7 +300,11 @@ class LockAttempt:
             self.fail(error)
             return
 
+        if boot_clock_s() - sent_at > self._trusted_s - RENEW_S:
+            return  # This response would give a lock that is lost before its next renewal.
+
         self._error = None
+        self._is_granted = bool(state.token)
         self._responded_at = boot_clock_s()
         if self._is_unanswered:
             self._is_unanswered = False
@@ -298,7 +313,7 @@ class LockAttempt:
         if is_renewal and state.token != self.token:
             self._lose(state.why or "Its session has ended.")
         elif state.token:
-            self._extend(state.token, lost_at)
+            self._extend(state.token, sent_at)
         elif not self.token:
             self._keep_waiting(state.why)
 
@@ -313,10 +328,11 @@ class LockAttempt:
             machine=socket.gethostname(),
         )
 
-    def _extend(self, token: int, lost_at: float) -> None:
+    def _extend(self, token: int, sent_at: float) -> None:
+        lost_at = sent_at + self._trusted_s
         if not self.token:
-            # After a pause of this process, a response can overtake the timeout of its request.
-            if not self._acquired.done() and lost_at - boot_clock_s() >= RENEW_S:
+            # If a later request was skipped, the next confirmation could come after the deadline.
+            if not self._acquired.done() and sent_at > self._skipped_at:
                 self.token = token
                 self.lost_at = lost_at
                 self._acquired.set_result(None)
