@@ -45,6 +45,8 @@ async def test_successor_runs_within_15_s(
     await deployment.start_cluster(engine=engine)
     registry = await deployment.identity("report", Grants(keys=("shop/",)))
     node = deployment.leader if is_leader else deployment.followers[0]
+    # On virtual time a program starts at once, and could overtake the entry of its own token.
+    await wait_until(lambda: "report" in node.server.node.catalog.identities.by_name)
     holder = Candidate("holder", registry)
     other_machines = [other.machine for other in deployment.nodes if other is not node]
     deployment.world.network.cut([holder.machine], other_machines)
