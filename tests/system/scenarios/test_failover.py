@@ -17,7 +17,7 @@ from tests.virtual.world import Process
 from waypost._base.protocol.native import wire
 from waypost._client.link.channel import Channel
 from waypost._client.link.connection import NodeConnection
-from waypost._server.api.native import handler
+from waypost._server.api.native import framed_connection, handler
 from waypost._server.api.native.requester import Requester
 from waypost._server.cluster.client_counts import ClientRebalance
 from waypost.errors import LockBusy
@@ -252,7 +252,8 @@ async def test_client_stays_with_a_node_that_reaches_only_etcd(
     node, *others = deployment.nodes
     writers = await scene.start(node)
 
-    # The distance makes every write wait for long enough to cause a question.
+    # A distance that the client cannot measure makes every write cause a question.
+    monkeypatch.setattr("waypost._client.link.connection.round_trip_s", lambda _: 0.0)
     with scene.link(node, *others), scene.link(writers, node, delay_s=0.11, is_steady=True):
         await advance(3)
 
@@ -304,6 +305,30 @@ async def test_distance_causes_no_connection(scene: Scene, round_trip_s: float, 
 
     assert writers.slowest_s > round_trip_s
     assert (scene.opened, scene.moves) == (0, 0)
+
+
+async def test_distant_client_questions_its_node_only_once(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    writers = await scene.start(scene.deployment.followers[0])
+    asked_at: list[float] = []
+    question = NodeConnection._question
+
+    def count_question(connection: NodeConnection, now: float) -> None:
+        asked_at.append(now)
+        question(connection, now)
+
+    monkeypatch.setattr(NodeConnection, "_question", count_question)
+    with scene.link(writers, *scene.deployment.nodes, delay_s=0.125, is_steady=True):
+        await advance(3)
+
+    assert writers.slowest_s > 0.25
+    assert len(asked_at) == 1  # The client measures the round trip at its first question.
+
+
+async def test_node_has_not_lost_a_node_that_it_has_never_heard_from(scene: Scene) -> None:
+    for node in scene.deployment.nodes:
+        assert not await node.server.node.peers.is_lost("stranger")
 
 
 async def test_stalled_client_does_not_blame_the_leader(scene: Scene) -> None:
@@ -384,3 +409,19 @@ async def test_overloaded_node_causes_no_storm(scene: Scene, role: str) -> None:
 
     assert writers.slowest_s > 0.8
     assert (scene.opened, scene.moves) == (0, 0)
+
+
+@pytest.mark.parametrize(("role", "moves"), [("follower", 0), ("leader", 3)])
+async def test_sudden_stall_moves_the_clients_of_a_crowded_node_only_if_it_leads(
+    scene: Scene, monkeypatch: pytest.MonkeyPatch, role: str, moves: int
+) -> None:
+    monkeypatch.setattr(framed_connection, "UNCROWDED_CONNECTIONS_MAX", 2)
+    deployment = scene.deployment
+    node = deployment.leader if role == "leader" else deployment.followers[0]
+    writers = await scene.start(node, 3)
+
+    await scene.pause(node, 1.5)
+    await advance(0.5)
+
+    assert writers.slowest_s > 0.3
+    assert (scene.opened, scene.moves) == (moves, moves)

@@ -18,7 +18,8 @@ it sends a ping, and asks whether the node still reaches its peers. A node that 
 long request passes this test. The node is *late* if it says no, or sends nothing for another
 0.25 s. That is too soon to tell a busy node from a failed one, so the client only asks another node
 whether the cluster has lost this one (see ``node_search``). A node that has reported that it is
-overloaded is questioned later, and its silence does not make it late.
+overloaded is questioned later, and its silence does not make it late. A crowded follower counts as
+overloaded, and most of its clients do not question it at all.
 
 The client's own process can stall too, and then does not read the node's data. The time by which a
 periodic check runs late therefore does not count as silence.
@@ -46,7 +47,8 @@ OVERLOADED_QUESTION_PINGS: Final = 0.5
 LATE_PINGS: Final = 0.25
 
 # It may take this many times as long as the round trip and as its slowest recent response, so that
-# the clients of a busy or distant node do not load the other nodes with their questions.
+# the clients of a busy or distant node do not load the other nodes with their questions. A request
+# also gets this many round trips before it causes a question.
 SLOW_FACTOR: Final = 2
 
 # How long a node is late after it has said that it has lost its peers. The client acts on only one
@@ -200,7 +202,7 @@ class Liveness:
     @property
     def _patience_s(self) -> float:
         pings = QUESTION_PINGS if self._should_be_quick else OVERLOADED_QUESTION_PINGS
-        return pings * self._ping_s
+        return max(pings * self._ping_s, SLOW_FACTOR * self.round_trip_s)
 
     @property
     def _question_at(self) -> float:
@@ -267,7 +269,7 @@ class Liveness:
             self._check_due_at = self._ping_due_at
         else:
             # While the node owes a response, its arrival can make the next question due.
-            step_s = self._patience_s if self.waiting_since else self._ping_s / 2
+            step_s = min(self._patience_s if self.waiting_since else math.inf, self._ping_s / 2)
             upcoming = [at for at in (self._question_at, self._late_at) if at > now]
             self._check_due_at = min(now + step_s, *upcoming, math.inf)
         return self._check_due_at

@@ -207,7 +207,7 @@ async def _has_lost(other: NodeConnection, late: NodeConnection) -> bool:
     if other.welcome.knows_contact:
         return await other.request(wire.CONTACT, wire.encode(name)) == wire.encode(True)
 
-    # A node of 1.2.0 can only show that it follows a new leader.
+    # A crowded node, or one of 1.2.0, can only show that it follows a new leader.
     if not late.is_leader:
         return False
     status = wire.decode_status(await other.request(wire.STATUS))

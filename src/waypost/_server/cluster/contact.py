@@ -62,11 +62,13 @@ class PeerContact:
         The first call may only send a probe, so the client has to ask again.
         """
         now_ns = self._node.clock()
-        silent_s = (now_ns - self._node.peers.last_contact_ns(name)) / 1e9
+        heard_ns = self._node.peers.last_contact_ns(name)
+        silent_s = (now_ns - heard_ns) / 1e9
         if silent_s < _QUIET_S:
             return False
 
-        is_missing = silent_s > REPORT_EVERY_S + _PROBE_S
+        # A node that has never been in contact with this one may well be in contact with the rest.
+        is_missing = heard_ns != 0 and silent_s > REPORT_EVERY_S + _PROBE_S
         for hello in self._peers.present:
             if hello.name == name:
                 waited_s = (now_ns - self._probe(hello.nid).sent_ns) / 1e9

@@ -295,8 +295,8 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     # Whether the node is prompt and leads. A node of 1.2.0 reports only this.
     is_leading: bool = False
     has_keys: bool = False  # Whether the node understands the requests about keys and locks.
-    knows_contact: bool = False  # Whether the node understands `CONTACT`.
-    # Whether the node has peers and has not stalled lately, so that it should be quick.
+    knows_contact: bool = False  # Whether to send `CONTACT`. A crowded node says no.
+    # Whether the node has peers, is not crowded and has not stalled lately. It should be quick.
     is_prompt: bool = False
 
 

@@ -22,7 +22,11 @@ from waypost._base.protocol.native.frames import (
 )
 from waypost._base.protocol.native.standing import STANDING_INTERVAL_S
 from waypost._server.api.native.agent_requests import AgentApis
-from waypost._server.api.native.framed_connection import SILENT_MS, FramedConnection
+from waypost._server.api.native.framed_connection import (
+    SILENT_MS,
+    FramedConnection,
+    promptness_for_clients,
+)
 from waypost._server.api.native.handler import RequestHandler
 from waypost._server.features.agents.sessions import ForwardingAgent
 from waypost._server.features.container import Features
@@ -377,7 +381,7 @@ class NativeConnection(FramedConnection):
 
     def report_promptness(self) -> None:
         """Tell the client what has changed since the last report."""
-        current = self._node.promptness
+        current = promptness_for_clients(self._node)
         if current == self.promptness or not self.handler.is_handshake_done:
             return
 

@@ -16,7 +16,7 @@ from waypost._server.catalog.access.advice import OperationDenied
 from waypost._server.registry.auth.connections import ClientInfo
 from waypost._server.registry.auth.principals import IdentityExpired
 from waypost._server.registry.auth.unread import WRITE_BUFFER_BYTES, write_to_tls
-from waypost._server.registry.node import Promptness
+from waypost._server.registry.node import Node, Promptness
 from waypost._server.runtime.scheduler import Priority, scheduler
 from waypost.errors import Denied, Unauthenticated, WaypostError
 
@@ -33,6 +33,11 @@ WRITES_UNDER_WAY_MAX: Final = 1_024
 # time, the client or the timer of its lease would send a ping first, which costs more.
 SILENT_MS: Final = 2_500
 
+# A node with more connections is crowded. It does not call itself prompt, and does not offer
+# CONTACT to further clients. After one short stall, their questions would delay its recovery, and
+# their handshakes would stall the other nodes too.
+UNCROWDED_CONNECTIONS_MAX: Final = 200
+
 _FRAME_BYTES: Final = 128  # The approximate memory of a small request that waits to be handled.
 
 # The maximum payload of a TLS record. Buffered frames are flushed at this size, because a larger
@@ -43,6 +48,17 @@ _TLS_RECORD_BYTES: Final = 16 << 10
 _URGENT_KINDS: Final = frozenset(
     (wire.HELLO, wire.ATTACH, wire.WRITE, wire.PING, wire.PONG, wire.CONTACT, wire.AGENT_REPORT)
 )
+
+
+def is_crowded(node: Node) -> bool:
+    return node.clients.connections > UNCROWDED_CONNECTIONS_MAX
+
+
+def promptness_for_clients(node: Node) -> Promptness:
+    """Return what a node tells its clients. Those of a crowded leader still leave it early."""
+    if is_crowded(node):
+        return Promptness(is_prompt=False, is_leading=node.promptness.is_leading)
+    return node.promptness
 
 
 class FramedConnection(asyncio.Protocol, ABC):
