@@ -82,7 +82,15 @@ GIVE_UP_S = 15.0
 """The deadline of a write. It allows for several failed elections."""
 INSTANCES = 64
 Send = Callable[[int], Awaitable[None]]
-Opening = Callable[[Cluster, str], AbstractAsyncContextManager[Send]]
+
+
+class Client(NamedTuple):
+    send: Send
+    uses_node: Callable[[], Awaitable[bool]]
+    """Returns whether the writes still go to the node that is about to fail."""
+
+
+Opening = Callable[[Cluster, str], AbstractAsyncContextManager[Client]]
 
 
 class Outages(NamedTuple):
@@ -246,12 +254,13 @@ async def _rounds(
                 if not victim:
                     continue
 
-                async with opening(cluster, victim) as send:
+                async with opening(cluster, victim) as client:
                     writes = _OpenLoop()
-                    sending = asyncio.create_task(writes.run(send))
+                    sending = asyncio.create_task(writes.run(client.send))
                     await asyncio.sleep(BEFORE_S)
                     # After an election in the meantime, the node would have another role.
-                    if leader == await asyncio.to_thread(cluster.leader):
+                    has_role = leader == await asyncio.to_thread(cluster.leader)
+                    if has_role and await client.uses_node():
                         with _fault(cluster, machines, fault, victim):
                             figures[fault.title] = await writes.outage_s() * 1000
                     writes.is_running = False
@@ -314,11 +323,11 @@ class _OpenLoop:
 
 
 @asynccontextmanager
-async def _through_the_library(cluster: Cluster, node: str) -> AsyncIterator[Send]:
+async def _through_the_library(cluster: Cluster, node: str) -> AsyncIterator[Client]:
     address = ",".join(map(cluster.native, NAMES))
     while True:  # The client chooses its node at random.
         async with waypost.connect(address, timeout=GIVE_UP_S, cache_dir=None) as registry:
-            if (await registry.status()).node != node:
+            if not await _is_at(registry, node):
                 continue
             registrations = [
                 await registry.register("probe", host="127.0.0.1", port=9000 + n, ttl=0)
@@ -330,12 +339,16 @@ async def _through_the_library(cluster: Cluster, node: str) -> AsyncIterator[Sen
             ) -> None:
                 await entries[number % INSTANCES].set_health("passing", str(number))
 
-            yield send
+            yield Client(send, partial(_is_at, registry, node))
             return
 
 
+async def _is_at(registry: waypost.Registry, node: str) -> bool:
+    return (await registry.status()).node == node
+
+
 @asynccontextmanager
-async def _through_grpc(cluster: Cluster, _node: str) -> AsyncIterator[Send]:
+async def _through_grpc(cluster: Cluster, _node: str) -> AsyncIterator[Client]:
     channels = [grpc.aio.insecure_channel(cluster.native(name)) for name in NAMES]
     calls: list[grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = [
         channel.unary_unary("/etcdserverpb.KV/Put") for channel in channels
@@ -350,7 +363,10 @@ async def _through_grpc(cluster: Cluster, _node: str) -> AsyncIterator[Send]:
             except grpc.aio.AioRpcError:
                 await asyncio.sleep(0.01)
 
-    yield send
+    async def uses_every_node() -> bool:
+        return True
+
+    yield Client(send, uses_every_node)
     for channel in channels:
         await channel.close()
 
