@@ -677,14 +677,6 @@ MUTANTS: tuple[Mutant, ...] = (
         ("tests/unit/consensus/core/test_reads.py", "simulate"),
     ),
     Mutant(
-        "35",
-        "lone-write-is-fresh-as-of-its-commit",
-        _C + "leader",
-        "confirm_time(self._proposed_at, commit=index - 1)",
-        "confirm_time(state.now, commit=index - 1)",
-        ("tests/unit/consensus/core/test_rests.py",),
-    ),
-    Mutant(
         "G4",
         "response-to-an-earlier-process-is-accepted",
         "waypost._server.registry.writes.forwarding",

@@ -196,7 +196,7 @@ class Driver:
         status = step.status
         # If this is True, the messages wait until the entries are applied, so that clients get
         # their responses sooner.
-        responds_first = bool(step.send) and step.responds_first
+        responds_first = step.responds_first
 
         if step.send and not responds_first:
             environment.send(step.send)
@@ -217,7 +217,7 @@ class Driver:
         else:
             self._apply(step)
 
-        if responds_first:
+        if step.send and responds_first:
             environment.send(step.send)
         if status is not None:
             environment.after_status_change(status)

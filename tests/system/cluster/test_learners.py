@@ -161,14 +161,14 @@ async def test_learner_that_reaches_only_followers_gives_up_its_clients(
     await add_learners(cluster, "d")
     async with fleet(cluster.up["d"], await enforce(cluster.up["a"])):
         await wait_until_spread(cluster.up.values())
-        learner, queue = links_of(cluster, "d"), PeerLink.queue
+        learner, send = links_of(cluster, "d"), PeerLink.send
         engine = cluster.up["d"].node.engine
 
-        def queue_unless_to_leader(link: PeerLink, kind: int, body: bytes) -> bool:
+        def send_unless_to_leader(link: PeerLink, kind: int, body: bytes) -> bool:
             is_cut = link._manager is learner and link.nid == engine.leader_nid
-            return not is_cut and queue(link, kind, body)
+            return not is_cut and send(link, kind, body)
 
-        monkeypatch.setattr(PeerLink, "queue", queue_unless_to_leader)
+        monkeypatch.setattr(PeerLink, "send", send_unless_to_leader)
 
         await wait_until_spread(cluster.up[name] for name in "abc")
         await wait_until_offered(cluster, "a", "")

@@ -12,10 +12,6 @@ records that time in ``state.freshness``, and passes it on in each append, so th
 tell how stale its data may be. The members share no clock, so an append states the ``age`` of the
 round, and returns the timestamp of the follower's latest ack (``echo``) as a point of reference.
 
-A write to a quiet cluster replaces a heartbeat. Its commit proves as much as a confirmed round,
-because a quorum has accepted an entry that did not exist before the write arrived. The leader then
-rests, and announces that with the commit index. Reads still need rounds of their own.
-
 Raft and Multi-Paxos share this code. A new ``Leader`` is created for each ballot, so no state
 carries over from an earlier leadership.
 """
@@ -45,14 +41,6 @@ _PROBE_BYTES_MAX = 16 << 10
 # How long to wait for a peer to acknowledge a snapshot, as a multiple of the election timeout. The
 # peer needs time to install it, and resending it is expensive, so the wait is long.
 _SNAPSHOT_TIMEOUT = 4
-
-# The pause since the previous write, as a share of the heartbeat interval, after which a write may
-# replace a heartbeat. Under more load, heartbeats are a small part of the messages.
-_LONE_WRITE_PAUSE = 0.5
-
-# The share of the heartbeat interval in which such a write must commit. The rest counts from the
-# commit, so it postpones the next round by this much more than the rest of an idle leader does.
-_LONE_WRITE_COMMIT = 0.2
 
 
 class Progress:
@@ -272,13 +260,12 @@ class Leader:
         "_confirmed_when",
         "_counts_from",
         "_inherited_last",
-        "_lone_write",
         "_peers",
         "_position",
-        "_proposed_at",
         "_rest_round",
         "_rounds",
         "_state",
+        "_was_connected",
         "ballot",
         "next_heartbeat",
         "read_barrier",
@@ -311,12 +298,11 @@ class Leader:
         self._peers = {nid: Progress(nid, inherited_last + 1, now) for nid in state.peers}
         self.transfer = LeadershipTransfer(state, ballot, self._peers)
         self._rounds = ReadRounds()
-        self._confirmed_when = now  # When a quorum last confirmed this leader.
+        self._confirmed_when = now  # The time at which the last round was confirmed.
         self.next_heartbeat: Ns = now + state.settings.heartbeat
+        self._was_connected = True  # The value of is_connected at the last flush.
         self._position = (0, 0)  # The last index and the round, as of the last heartbeat.
         self._rest_round = -1  # The latest round that began during a rest.
-        self._proposed_at: Ns = now  # When the latest write arrived.
-        self._lone_write: Index = 0  # That write's index if it may replace a heartbeat, or else 0.
 
         self._begin_round()
 
@@ -462,45 +448,6 @@ class Leader:
         state = self._state
         return max(0, self.next_heartbeat - state.now - state.settings.heartbeat)
 
-    def note_proposal(self) -> None:
-        """Decide whether the entry that is about to be appended may replace a heartbeat.
-
-        All members must have stored all earlier entries. A heartbeat then has nothing to repair,
-        and a member that falls behind brings the heartbeats back with the next write. So does a
-        recent pause, because frequent heartbeats measure the next pauses better.
-        """
-        state = self._state
-        last = state.log.last
-        is_lone = (
-            state.now - self._proposed_at >= _LONE_WRITE_PAUSE * state.settings.heartbeat
-            and state.election_timeout.limit == state.settings.election
-            and state.commit == state.durable == last
-            and all(peer.match == last for peer in self._peers.values())
-        )
-        self._proposed_at = state.now
-        self._lone_write = last + 1 if is_lone else 0
-
-    def _rest_after_lone_write(self) -> None:
-        """Count the committed write as a heartbeat, unless it was slow or a transfer is due."""
-        state = self._state
-        settings = state.settings
-        index = self._lone_write
-        self._lone_write = 0
-
-        was_slow = state.now - self._proposed_at > _LONE_WRITE_COMMIT * settings.heartbeat
-        if was_slow or self.transfer.target or not state.has_space:
-            return
-
-        self._note_pause()
-        self._rounds.confirm_time(self._proposed_at, commit=index - 1)
-        self._offer_freshness()
-
-        self.next_heartbeat = state.now + settings.heartbeat + settings.rest
-        self._position = (index, self._rounds.newest)
-        self._rest_round = self._rounds.newest
-        for peer in self._peers.values():
-            peer.is_due = True  # A peer that is still storing the entry must learn of the rest too.
-
     def resume_after_pause(self) -> None:
         """Extend the deadline for reaching a quorum after this process was paused.
 
@@ -562,30 +509,22 @@ class Leader:
         self._confirm()
 
     def _confirm(self) -> None:
-        """Confirm the newest round that a quorum has acknowledged, counting this leader."""
+        """Confirm the newest round that a quorum has acknowledged, counting this leader.
+
+        This also updates the election timeout and the time as of which this node is up to date.
+        """
         state = self._state
         rounds = self._rounds
         acked = [peer.acked_round for peer in self._peers.values()]
         acked.append(rounds.newest)
         round_ = reached(acked, state.quorum)
         if round_ > rounds.confirmed:
-            self._note_pause()
+            state.election_timeout.note_pause(self._silence_since(self._confirmed_when), state.now)
             rounds.confirm(round_)
-            self._offer_freshness()
-
-    def _note_pause(self) -> None:
-        """Adapt the election timeout to the time since a quorum last confirmed this leader."""
-        state = self._state
-        state.election_timeout.note_pause(self._silence_since(self._confirmed_when), state.now)
-        self._confirmed_when = state.now
-
-    def _offer_freshness(self) -> None:
-        """Record that this node was up to date at the time that a quorum has confirmed."""
-        state = self._state
-        rounds = self._rounds
-        if state.commit >= self.read_barrier:
-            commit = max(rounds.confirmed_commit, self.read_barrier)
-            state.freshness.offer(rounds.confirmed_at, commit)
+            self._confirmed_when = state.now
+            if state.commit >= self.read_barrier:
+                commit = max(rounds.confirmed_commit, self.read_barrier)
+                state.freshness.offer(rounds.confirmed_at, commit)
 
     # Replication
 
@@ -597,11 +536,9 @@ class Leader:
             self.serve_reads()
 
         state = self._state
-        if 0 < self._lone_write <= state.commit:
-            self._rest_after_lone_write()
-
         last = state.log.last
         transfer = self.transfer
+        self._was_connected = self.is_connected
         for peer in self._peers.values():
             if not peer.snapshot_index and peer.next <= last and not peer.is_paused:
                 self._stream(peer, last)
@@ -660,7 +597,7 @@ class Leader:
             commit=state.commit,
             round=rounds.newest,
             base=self._inherited_last,
-            connected=self.is_connected,
+            connected=self._was_connected,
             age=state.now - rounds.confirmed_at if knows_age else 0,
             echo=peer.echo if knows_age else 0,
             acked=peer.match,

@@ -52,7 +52,7 @@ class ReadRounds:
         self.newest = 0  # The number of the latest round that has started.
         self.confirmed = 0  # The number of the latest round that a quorum has acknowledged.
 
-        # The latest time at which this node is known to have been the leader, or 0 if none.
+        # The start of the latest heartbeat round that a quorum acknowledged, or 0 if none.
         self.confirmed_at: Ns = 0
 
         self.confirmed_commit: Index = 0  # The commit index at the time `confirmed_at`.
@@ -86,13 +86,8 @@ class ReadRounds:
 
         while self._unconfirmed_rounds and self._unconfirmed_rounds[0].number <= round_:
             finished = self._unconfirmed_rounds.popleft()
-            self.confirm_time(finished.began, finished.commit)
-
-    def confirm_time(self, at: Ns, commit: Index) -> None:
-        """Record that this node led at ``at``, with that commit index. This releases no read."""
-        if at >= self.confirmed_at:
-            self.confirmed_at = at
-            self.confirmed_commit = commit
+            self.confirmed_at = finished.began
+            self.confirmed_commit = finished.commit
 
     def take(self, barrier: Index, commit: Index) -> list[tuple[Nid, int, Index]]:
         """Remove and return the confirmed reads as (requester, request id, index) tuples.

@@ -211,7 +211,6 @@ class ReplicatedCore(Roles):
         elif state.log.seal or is_disk_full or is_backlog_full:
             proposals.refuse(request_id, state.me)
         else:
-            leader.note_proposal()
             index = self._append_entry(kind, payload)
             proposals.expect(index, request_id, size)
 

@@ -98,9 +98,8 @@ class Step(msgspec.Struct, frozen=True, gc=False):
         Clients are waiting for the entries to be applied, whereas notifying the peers of the commit
         is less urgent. This order is only used if the entries are small enough to apply quickly.
         """
-        if self.write is not None or not self.entries:
-            return False
-        return sum(len(entry.frame) for entry in self.entries) <= RESPOND_FIRST_BYTES
+        size = sum(len(entry.frame) for entry in self.entries)
+        return self.write is None and 0 < size <= RESPOND_FIRST_BYTES
 
 
 class Outbox:

@@ -59,7 +59,10 @@ class LogReplication:
 
     def send(self, messages: tuple[tuple[int, PeerMessage], ...]) -> None:
         """Send consensus messages to peers. Messages that cannot be sent now are dropped."""
-        self._peers.send_now(MEMBER, [(nid, encode_message(message)) for nid, message in messages])
+        send = self._peers.send
+        for nid, message in messages:
+            send(nid, MEMBER, encode_message(message))
+        self._peers.flush()
 
     def send_snapshot(self, nid: int, index: int) -> None:
         self._sender.begin(nid, index, self._engine.member_status.epoch)

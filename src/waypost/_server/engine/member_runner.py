@@ -32,9 +32,6 @@ RECOVERING: Final = (
     "that is down."
 )
 
-# How long a write is assumed to be on its way to the client after this node has begun to store it.
-_WRITE_NS: Final = 10_000_000
-
 
 class EngineHealth:
     """The faults of an engine, which the engine and its runner set. By increasing severity:
@@ -132,7 +129,6 @@ class MemberRunner:
         self._last_change_id = -1
 
         self.writes_under_way = 0  # The number of submitted disk writes that are not durable yet.
-        self._writing_until_ns = 0
         self.is_stopping = False
 
         # The latest task that loads a snapshot from another node.
@@ -257,7 +253,6 @@ class MemberRunner:
         """Submit a write to the disk thread, or acknowledge it immediately if there is no disk."""
         if write.entries and self.driver.status.role == "leader":
             self._trace.proposed(write.entries[-1].index, self.driver.status)
-        self._writing_until_ns = self._time.now + _WRITE_NS
         if self.disk is None:
             self._member.persisted(self._time.now, write.seq)
         else:
@@ -322,9 +317,8 @@ class MemberRunner:
         self._sink.settled()
         self._alarm.set(self._member.deadline)
         self.snapshot_if_due()
-        # The node is awake anyway, so run the periodic work that is due soon, unless that would
-        # delay a write.
-        self._wakeups.share(self._loop, may_work=self._time.now >= self._writing_until_ns)
+        # The node is awake anyway, so run the periodic work that is due soon.
+        self._wakeups.share(self._loop)
 
     def snapshot_if_due(self) -> None:
         """Start a snapshot if one is due, unless another is being loaded or received."""

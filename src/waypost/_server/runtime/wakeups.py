@@ -66,16 +66,15 @@ class Wakeups:
         finally:
             self.cancel(is_due.set)
 
-    def share(self, loop: asyncio.AbstractEventLoop, *, may_work: bool = True) -> None:
+    def share(self, loop: asyncio.AbstractEventLoop) -> None:
         """Run the callbacks that are due soon, because the node is awake anyway.
 
         ``MemberRunner`` calls this method after it has handled consensus traffic, such as a
         heartbeat. The callbacks run in the next iteration of the event loop, so they do not delay
-        the engine's output. If none is due, or ``may_work`` is False, the wakeup only serves the
-        scheduler's stall meter.
+        the engine's output. If none is due, the wakeup serves the scheduler's stall meter instead.
         """
         now_s = loop.time()
-        if may_work and now_s + EARLY_S >= self._next_s and self._timer is not None:
+        if now_s + EARLY_S >= self._next_s and self._timer is not None:
             self._timer.cancel()
             self._timer = None
             self._next_s = _RUNNING

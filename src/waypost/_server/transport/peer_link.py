@@ -237,17 +237,7 @@ class PeerLink(asyncio.Protocol):
         self._connect_now.set()
 
     def send(self, kind: int, body: bytes) -> bool:
-        """Queue a frame like ``queue``, and send it at the end of the event loop iteration."""
-        if not self.queue(kind, body):
-            return False
-
-        if not self._is_flush_due:
-            self._is_flush_due = True
-            self._loop.call_soon(self.flush)
-        return True
-
-    def queue(self, kind: int, body: bytes) -> bool:
-        """Queue a frame for the next ``flush``.
+        """Queue a frame for sending.
 
         If the connection is down or the send buffer is full, drop the frame and return False.
         """
@@ -263,6 +253,9 @@ class PeerLink(asyncio.Protocol):
         frame = encode_frame(kind, 0, body)
         self._outbox.append(frame)
         self._outbox_bytes += len(frame)
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon(self.flush)
         return True
 
     def flush(self) -> None:

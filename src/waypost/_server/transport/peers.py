@@ -263,15 +263,8 @@ class Peers:
         link = self._links.get(nid)
         return link is not None and link.send(kind, body)
 
-    def send_now(self, kind: int, bodies: Iterable[tuple[int, bytes]]) -> None:
-        """Send frames, given as (node id, body), without waiting for the end of the iteration.
-
-        Earlier frames go with them. A frame that ``send`` would refuse is dropped.
-        """
-        for nid, body in bodies:
-            link = self._links.get(nid)
-            if link is not None:
-                link.queue(kind, body)
+    def flush(self) -> None:
+        """Write all queued frames now instead of at the end of the event loop iteration."""
         for link in self._links.values():
             link.flush()
 

@@ -11,7 +11,7 @@ from .hosts import Host
 
 MS = 1_000_000
 STEP_MS = 10
-"""The default resolution of the clock."""
+"""The resolution of the clock."""
 
 
 class Cluster:
@@ -24,9 +24,7 @@ class Cluster:
         seed: int = 0,
         link_ms: int = STEP_MS,
         settings: Settings = LAN,
-        step_ms: int = STEP_MS,
     ) -> None:
-        self.step_ms = step_ms
         self._link_ms = link_ms
         self.reads: list[int] = []
         """The request ids of the confirmed reads."""
@@ -53,7 +51,7 @@ class Cluster:
         return core
 
     def step(self) -> None:
-        self.now_ms += self.step_ms
+        self.now_ms += STEP_MS
         now = self.now_ms * MS
         for src, dst, message in self._messages.pop(self.now_ms, ()):
             if dst in self.hosts:
@@ -75,7 +73,7 @@ class Cluster:
     def commit(self, within_ms: int) -> int:
         """Write one entry, and return the leader that committed it."""
         proposed: dict[int, int] = {}
-        for _ in range(within_ms // self.step_ms):
+        for _ in range(within_ms // STEP_MS):
             for nid in self._leading & self.hosts.keys():
                 core = self.core(nid)
                 if nid not in proposed:

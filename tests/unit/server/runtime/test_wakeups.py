@@ -32,13 +32,6 @@ async def test_work_runs_with_the_last_heartbeat_before_its_deadline() -> None:
     assert await times_of(0.23, 0.52, heartbeat_s=0.05) == pytest.approx([0.2, 0.5], abs=0.005)
 
 
-async def test_work_does_not_run_early_beside_a_write() -> None:
-    loop = asyncio.get_running_loop()
-    loop.call_later(0.2, lambda: wakeups().share(loop, may_work=False))
-
-    assert await times_of(0.23) == pytest.approx([0.23], abs=0.005)
-
-
 async def test_lease_is_checked_between_ticks_and_never_early() -> None:
     loop, checks = asyncio.get_running_loop(), list[float]()
     ticker = Ticker(lambda: None, lambda: checks.append(loop.time()), lambda _: None)
