@@ -251,6 +251,7 @@ NOT_NATIVE_READS = {
     *("WRITE", "ATTACH", "DETACH", "DRAIN", "VERIFY", "LOAD", "TRAFFIC", "ATTEMPTS"),
     *("AGENT_REPORT", "AGENT_RESULTS", "AGENT_ACCOUNT", "AGENT_DNS", "AGENT_TUNNEL"),
     *("WRITE_KEYS", "LOCK"),
+    "CONTACT",  # It only says whether a node is silent.
     "ADMISSION",  # An instance must know its permitted callers, from any namespace.
 }
 
