@@ -16,7 +16,7 @@ from time import time
 lazy import logging
 lazy from traceback import walk_stack
 
-__version__ = "1.2.0"
+__version__ = "1.3.0"
 
 # How long imports go unchecked, so that a program's start costs no additional system calls.
 _STARTING_S = 1.0
