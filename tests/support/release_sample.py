@@ -11,14 +11,18 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
+from msgspec.structs import replace
+
 import waypost
 from tests.support.nodes import LocalServer, running_server, secured_config
 from tests.support.paths import SAMPLES
 from tests.support.secured import bearer, connection_string_for, subject
+from waypost._apps.run import claims
 from waypost._base.protocol.access.identities import OPERATOR, Grants, sha256_of
 from waypost._base.protocol.health_checks import Check, NodeEntry
 from waypost._base.protocol.native import commands as c
 from waypost._base.protocol.native.applications import (
+    FAILED_RELEASES,
     ApplicationRecord,
     Departure,
     Placement,
@@ -26,17 +30,26 @@ from waypost._base.protocol.native.applications import (
     RecordedRelease,
 )
 from waypost._base.protocol.native.declarations import DeclaredJob, DeclaredService, DeclaredWorker
+from waypost._base.protocol.native.programs import holder_name, singleton_key
+from waypost._base.protocol.problems import NodeProblem
 from waypost._base.protocol.routing.rollout_plan import RolloutPlan
 from waypost._base.protocol.routing.rules import Rollout, RoutingRule
 from waypost._base.protocol.versions import NEWEST
 from waypost._client.admin import read_backup
+from waypost._server.catalog.access.session_ids import lock_session_id_of
+from waypost._server.catalog.keys.lock_sessions import LEASE_TTLS, session_of
 from waypost._server.engine.etcd import registry_setup
 from waypost._server.engine.member_engine import MemberEngine
 from waypost._server.etcd_client import rpc
+from waypost._server.features.notifier import rounds
+from waypost._server.features.notifier.ledger import Key, Ledger
+from waypost._server.runtime.problems import Trouble
 from waypost.model import Instance
 
 PARTS = ("snapshot", "log")
 """The sample has the same state under each name. Only the first is in the directory's snapshot."""
+CLAIMED_S = 1_800_000_000
+"""The Unix time until which a singleton has claimed its scheduled runs."""
 _DAY_MS = 86_400_000
 
 
@@ -56,13 +69,21 @@ def _put_application(part: str) -> c.PutApplication:
         machine_id="1d" * 8,
         former_names=("m0",),
     )
+    timer = replace(placement, former_names=(), due_in_ms=_DAY_MS, gap_ms=7 * _DAY_MS)
+    report = RecordedProgram(
+        service=f"{part}-report", kind="job", is_scheduled=True, machines={"m1": timer, "m2": timer}
+    )
     record = ApplicationRecord(
         source=part,
         deploy=1,
         completed=1,
         current=current,
         releases=(RecordedRelease(folder=current, is_accepted=True, previous=earlier),),
-        programs={part: RecordedProgram(service=part, kind="service", machines={"m1": placement})},
+        programs={
+            part: RecordedProgram(service=part, kind="service", machines={"m1": placement}),
+            "report": report,
+        },
+        rejections={FAILED_RELEASES: (current,), "/cleared": ("report",)},
         id="2e" * 8,
         origin="shop",
         variables="3f" * 8,
@@ -72,6 +93,33 @@ def _put_application(part: str) -> c.PutApplication:
         Departure(program=part, service=part, machine="m3", holder=""),
     )
     return c.PutApplication(record, after=0, departures=departures)
+
+
+def _lock_commands(part: str) -> list[c.Command]:
+    """Pass a singleton's lock to m2, and let m3 and m5 wait. Empty the key of another lock."""
+    claimed, emptied = f"/{singleton_key(f'{part}-report')}", f"/{part}-emptied"
+
+    def session(machine: str) -> str:
+        return f"/{lock_session_id_of(part, machine.encode() * 5)}"
+
+    def join(machine: str, key: str) -> list[c.Command]:
+        name = holder_name(f"{part}-report", machine * 4)
+        ttl_ms = _DAY_MS // LEASE_TTLS
+        return [
+            c.Attach(session_of(session(machine)), "local", _DAY_MS, _DAY_MS),
+            c.OpenLockSession(session(machine), name, machine, ttl_ms, "release", 12_000, key=key),
+        ]
+
+    return [
+        *(each for machine in ("m1", "m2", "m3", "m4", "m5") for each in join(machine, claimed)),
+        c.CloseLockSession(session("m1"), "released"),
+        c.CloseLockSession(session("m2"), "disconnected"),  # This does not end a holder.
+        c.CloseLockSession(session("m4"), "disconnected"),
+        c.PutKey(claimed, f"{claims._text(CLAIMED_S)} m2m2m2m2".encode(), is_value_only=True),
+        *join("m6", emptied),
+        c.PutKey(emptied, b"value", is_value_only=True),
+        c.DropKey(emptied, is_value_only=True),
+    ]
 
 
 def _commands(part: str) -> list[c.Command]:
@@ -108,8 +156,11 @@ def _commands(part: str) -> list[c.Command]:
         c.Apply(
             part,
             {part: declared},
-            workers={f"{part}-mail": DeclaredWorker(min_instances=2)},
-            jobs={f"{part}-report": DeclaredJob()},
+            workers={
+                f"{part}-mail": DeclaredWorker(min_instances=2),
+                f"{part}-beat": DeclaredWorker(singleton=True),
+            },
+            jobs={f"{part}-report": DeclaredJob(singleton=True)},
         ),
         c.RecordRun(f"{part}-mail", "running", "m1", "1", session=part),
         c.RecordRun(f"{part}-report", "failed", "m1", exit_code=3, failure="exited with code 3"),
@@ -121,17 +172,58 @@ def _commands(part: str) -> list[c.Command]:
         c.PutKey(f"/{part}-deleted", b""),
         c.DropKey(f"/{part}-deleted"),
         c.FireEvent(part, f"/{part}", b"payload"),
+        *_lock_commands(part),
     ]
+
+
+async def _write(server: LocalServer, *commands: c.Command) -> c.Outcome:
+    done = await server.registry.write_as_node([c.ActFor(OPERATOR, 0), *commands])
+    return done.outcomes[-1]
+
+
+async def _write_groups(server: LocalServer, part: str) -> None:
+    """Log a group that takes effect, and one whose second command is refused."""
+    service, check = f"{part}-grouped", Check("alive", ttl_ms=_DAY_MS)
+    for name, checked in ("whole", "whole"), ("refused", "missing"):
+        register = c.Register(Instance(service, name, host="127.1.0.7", port=80))
+        group = c.all_or_nothing([register, c.PutCheck(service, checked, "", check, "passing")])
+        assert isinstance(await _write(server, *group), c.Refused) == (name == "refused")
+
+
+async def _miss_run(server: LocalServer, part: str) -> None:
+    due_ms = server.node.catalog.applications[part].dues["report"]["m2"].at_ms
+    assert due_ms is not None
+    assert await _write(server, c.MarkMissed(part, "report", "m2", due_ms)) == 1
 
 
 async def _fill(server: LocalServer, part: str) -> None:
     for command in _commands(part):
-        done = await server.registry.write_as_node([c.ActFor(OPERATOR, 0), command])
-        assert not isinstance(done.outcomes[-1], c.Refused), (command, done)
+        outcome = await _write(server, command)
+        assert not isinstance(outcome, c.Refused), (command, outcome)
+    await _write_groups(server, part)
+    await _miss_run(server, part)
     await subject(server, f"job@{part}")
     body = {"host": "127.1.0.8", "port": 80, "version": "1", "meta": {"team": "a"}, "ttl": 0}
     path = f"/api/v1/services/{part}/instances/owned"
     (await server.client.put(path, json=body, headers=bearer(token_of(part)))).raise_for_status()
+
+
+async def _save_ledgers(server: LocalServer) -> None:
+    """Let a notifier store a new problem, and an announced one that has just gone."""
+
+    def found(kind: str, affected: str) -> dict[Key, NodeProblem]:
+        problem = NodeProblem(kind, "error", "It fails.", service=affected, nodes=("local",))
+        return {Key(Trouble(kind, affected), ""): problem}
+
+    missed, others = found("JobMissed", "log-report"), Ledger()
+    while not others.unsent:
+        others = others.after_round(missed, (), 1_000)
+    others = others.after_delivery(2_000).after_round({}, missed, 3_000)
+    quorum = Ledger().after_round(found("NoQuorum", ""), (), 4_000)
+
+    notifier = rounds.Notifier(server.node, mock.Mock(), Path("unused"))
+    notifier._ledgers = rounds._Ledgers(quorum, others)
+    await notifier._save()
 
 
 async def _new_etcd_registry() -> bytes:
@@ -149,6 +241,7 @@ async def write_sample(folder: Path) -> None:
         assert isinstance(engine, MemberEngine)
         await engine.snapshot()
         await _fill(server, "log")
+        await _save_ledgers(server)
         chunks = [each async for each in read_backup(connection_string_for(server), "linearizable")]
     (folder / "backup.snap").write_bytes(b"".join(chunks))
     (folder / "etcd-current.json").write_bytes(await _new_etcd_registry())
