@@ -16,6 +16,7 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import msgspec
 import pytest
@@ -23,9 +24,11 @@ import pytest
 import waypost
 from tests.support.paths import SAMPLES
 from tests.unit.apps.deploy.fleet import Fleet
+from tests.unit.apps.deploy.host import SLOW_S
 from tests.unit.apps.deploy.tables import database, job, service, timer, worker
 from tests.unit.apps.deploy.team import Team
 from waypost._apps.deploy import manifests
+from waypost._apps.deploy.connection import Lost
 from waypost._apps.deploy.on_machine import digests, migration, neighbors
 from waypost._apps.deploy.shipping.receiver import Receiver
 from waypost._apps.deploy.state import MachineState
@@ -236,6 +239,42 @@ def _write_shipped(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, sample: Path) 
         _save(fleet, sample)
 
 
+def _write_interrupted(fleet: Fleet, _: pytest.MonkeyPatch, sample: Path) -> None:
+    """Deploy r1 with singletons. Kill the deploy of r2, of whose job only one replica ends."""
+    shared = {"env.REGION": "eu", "keys": ["shop/*"], "keys_read": ["flags"]}
+    tables = (
+        service("api", version="1", memory="500M", **shared),
+        worker("mail", "all", version="1", singleton=True, extends="api", **{"env.QUEUE": "mail"}),
+        timer("report", "all", version="1", singleton=True, calls=["api"]),
+    )
+    fleet.install("r1", "".join(tables))
+
+    fleet.release("r2", "".join(tables) + job("migrate", version="1", replicas=2), migrate="slow")
+    fleet.m1.modes["migrate 1 2"] = "hung"
+    fleet.after["start migrate 1 m1"] = fleet.kill
+    assert not fleet.deploy("r2"), fleet.output
+    fleet.sleep(SLOW_S)
+    _save(fleet, sample)
+
+
+def _write_failed(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, sample: Path) -> None:
+    """Ship the code a, and b, whose web crashes. Cut off the next command at its start."""
+    team, tables = Team(fleet, monkeypatch), database() + service("web", "m2")
+    team.ship("a", tables)
+
+    def crash() -> None:
+        fleet.m2.restarts = dict.fromkeys(fleet.m2.running, 1)
+
+    team.write("b", tables)
+    fleet.after[f"stop {fleet.m2.running[0]} m2"] = crash
+    assert not team.deploy(), fleet.output
+
+    monkeypatch.setattr(Receiver, "history", mock.Mock(side_effect=Lost("It has ended.")))
+    assert not team.deploy(), fleet.output
+    shutil.rmtree(team.project)
+    _save(fleet, sample)
+
+
 def _write_sample(kind: str, write: Callable[[Fleet, pytest.MonkeyPatch, Path], None]) -> None:
     sample = SAMPLES / f"{kind}-{waypost.__version__}"
     if sample.exists():
@@ -253,3 +292,5 @@ if __name__ == "__main__":
     _write_sample("adopted", _write_adopted)
     _write_sample("rolled-back", _write_rolled_back)
     _write_sample("shipped", _write_shipped)
+    _write_sample("interrupted", _write_interrupted)
+    _write_sample("failed", _write_failed)

@@ -11,7 +11,8 @@ from tests.support.paths import SAMPLES
 from tests.unit.apps.deploy import sample
 from tests.unit.apps.deploy.fleet import Fleet
 from tests.unit.apps.deploy.host import Host
-from tests.unit.apps.deploy.tables import service
+from tests.unit.apps.deploy.outcomes import started
+from tests.unit.apps.deploy.tables import database, service
 from tests.unit.apps.deploy.team import Team
 from waypost._apps.deploy import units
 from waypost._apps.deploy.manifests import Comparison
@@ -21,10 +22,13 @@ from waypost._apps.deploy.on_machine.survey import read_release
 from waypost._apps.deploy.on_machine.volumes import Volumes
 from waypost._apps.deploy.operate.inventory import programs_on
 from waypost._apps.deploy.operate.one_off_unit import start_command
-from waypost._apps.deploy.shipping.receiver import Unfinished
+from waypost._apps.deploy.planning.record import cleared
+from waypost._apps.deploy.shipping.receiver import Receiver, Unfinished
 from waypost._apps.deploy.shipping.releases import Releases
 from waypost._apps.deploy.shipping.variables import Share, StoredShares
 from waypost._apps.deploy.state import FORMAT, MachineState, stored_programs
+from waypost._apps.file.files import read_program
+from waypost._apps.file.schedules import AWAITED_VARIABLE
 from waypost._apps.run import standing
 from waypost._base.protocol.native.applications import ApplicationRecord, supersession_of
 from waypost.errors import Rejected
@@ -46,17 +50,42 @@ def frozen(request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.Mon
 @pytest.fixture(params=sorted(SAMPLES.glob("shipped-*")), ids=lambda path: path.name)
 def team(request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Team:
     """Return running machines that had the code a and b, before the deploy of c was killed."""
-    sample.load(request.param, fleet, monkeypatch)
-    fleet.registry.record = record_of(fleet)
-    for host, name in (fleet.m1, "api"), (fleet.m2, "web"):
-        host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
-        token = MachineState(host.root, "shop").token(name)
-        fleet.registry.tokens[name, host.name] = token.partition("@")[0]
-        host.boot()
-
+    boot(request.param, fleet, monkeypatch)
     team = Team(fleet, monkeypatch)
     shutil.copytree(release_with(fleet, "c"), team.project, dirs_exist_ok=True)
     return team
+
+
+@pytest.fixture(params=sorted(SAMPLES.glob("interrupted-*")), ids=lambda path: path.name)
+def interrupted(
+    request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
+) -> Fleet:
+    """Return running machines with r1, on which the deploy of r2 was killed during its job."""
+    boot(request.param, fleet, monkeypatch)
+    return fleet
+
+
+@pytest.fixture(params=sorted(SAMPLES.glob("failed-*")), ids=lambda path: path.name)
+def failed(request: pytest.FixtureRequest, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> Team:
+    """Return running machines with the code b, which has followed a and failed its final check."""
+    boot(request.param, fleet, monkeypatch)
+    (fleet.m1.root / "var/lib/shop-db").mkdir()
+    team = Team(fleet, monkeypatch)
+    shutil.copytree(release_with(fleet, "b"), team.project, dirs_exist_ok=True)
+    return team
+
+
+def boot(path: Path, fleet: Fleet, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run a sample, with the record, the users and the tokens that its files imply."""
+    sample.load(path, fleet, monkeypatch)
+    fleet.registry.record = record_of(fleet)
+    for host in fleet.hosts.values():
+        for mark in stored_programs(host.root):
+            name = mark.program
+            host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
+            token = MachineState(host.root, "shop").token(name)
+            fleet.registry.tokens[name, host.name] = token.partition("@")[0]
+        host.boot()
 
 
 def release_with(fleet: Fleet, code: str) -> Path:
@@ -76,7 +105,9 @@ def record_of(fleet: Fleet) -> ApplicationRecord:
     return record
 
 
-@pytest.mark.parametrize("kind", ["deploy", "adopted", "rolled-back", "shipped"])
+@pytest.mark.parametrize(
+    "kind", ["deploy", "adopted", "rolled-back", "shipped", "interrupted", "failed"]
+)
 def test_current_version_has_a_sample(kind: str) -> None:
     assert (SAMPLES / f"{kind}-{waypost.__version__}").exists()
 
@@ -219,19 +250,53 @@ def test_inheritance_has_the_history_of_format_1(
 def test_job_runs_again_only_in_a_forward_deploy_after_the_stored_rollback(
     path: Path, release: str, runs_job: bool, fleet: Fleet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sample.load(path, fleet, monkeypatch)
-    fleet.registry.record = record_of(fleet)
-    for host in fleet.hosts.values():
-        for mark in stored_programs(host.root):
-            name = mark.program
-            host.users[f"shop-{name}"] = (f"{name} of shop", f"/var/cache/shop-{name}")
-            token = MachineState(host.root, "shop").token(name)
-            fleet.registry.tokens[name, host.name] = token.partition("@")[0]
-        host.boot()
+    boot(path, fleet, monkeypatch)
 
     assert fleet.deploy(release), fleet.output
 
     assert any("migrate" in event for event in fleet.events) == runs_job
+
+
+def test_units_and_targets_tell_the_singletons(interrupted: Fleet) -> None:
+    accepted = installation_on(interrupted.m1).accepted.versions()
+    marks = [
+        units.mark_in(file.read_text()) for file in interrupted.m1.units.glob("shop-*.service")
+    ]
+
+    assert {name for name, each in accepted.items() if each.is_singleton} == {"mail", "report"}
+    assert {mark.program for mark in marks if mark and mark.is_singleton} == {"mail", "report"}
+
+
+def test_scheduled_job_has_its_times_and_its_callees(interrupted: Fleet) -> None:
+    placement = record_of(interrupted).programs["report"].machines["m2"]
+
+    assert (placement.due_in_ms, placement.gap_ms) == (3 * 3_600_000, 24 * 3_600_000)
+    assert units.schedule_in(interrupted.m2.text("shop-report@*.timer")) == "03:00"
+    assert f"{AWAITED_VARIABLE}=api" in interrupted.m2.values(
+        "shop-report@*.service", "Environment"
+    )
+
+
+def test_saved_files_have_the_memory_and_the_inherited_settings(interrupted: Fleet) -> None:
+    files = {name: next(interrupted.m1.private.glob(f"{name}@*.toml")) for name in ("api", "mail")}
+    api, mail = (read_program(file, name).table for name, file in files.items())
+
+    assert (api.memory, mail.memory) == ("500M", msgspec.UNSET)
+    assert mail.env == {"REGION": "eu", "QUEUE": "mail"}
+    assert (list(mail.keys), list(mail.keys_read)) == (["shop/*"], ["flags"])
+
+
+def test_next_deploy_restarts_nothing_and_runs_only_the_replica_without_a_success(
+    interrupted: Fleet,
+) -> None:
+    (success,) = MachineState(interrupted.m1.root, "shop").successes.marks().values()
+    assert (success.program, success.job_key) == ("migrate", "version 1")
+
+    assert interrupted.deploy("r2"), interrupted.output
+
+    assert started(interrupted) == ["migrate"]
+    assert interrupted.m1.values("shop-api@*", "MemoryMax") == [str(500 << 20)]
+    assert list(interrupted.m1.private.glob("runs/*")) == []
 
 
 # The files of --from
@@ -288,6 +353,26 @@ def test_rollback_stays_at_the_current_release_and_names_the_previous(team: Team
 
     assert team.deploy(rollback=True, to=previous), team.fleet.output
     assert (team.code, team.builds) == ({"a"}, [])
+
+
+def test_record_names_the_failed_release_and_machines_the_attempt(failed: Team) -> None:
+    fleet = failed.fleet
+    a, b = (f"{units.RELEASES}/shop/{release_with(fleet, code).name}" for code in "ab")
+    record = record_of(fleet)
+    receiver = Receiver("m2", fleet.m2.root)
+    receiver.open_application("shop")
+
+    assert (record.current, record.failed_folders, record.last_good) == (b, (b,), a)
+    assert cleared(record) == {"db"}
+    assert receiver._unfinished() == Unfinished()
+
+
+def test_rollback_skips_the_stored_failed_release(failed: Team) -> None:
+    failed.ship("c", database() + service("web", "m2"))
+
+    assert failed.deploy(rollback=True), failed.fleet.output
+
+    assert failed.code == {"a"}
 
 
 def test_incomplete_release_is_shipped_again_with_the_stored_variables(team: Team) -> None:
