@@ -16,6 +16,7 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest import mock
 
 import msgspec
@@ -241,7 +242,7 @@ def _write_shipped(fleet: Fleet, monkeypatch: pytest.MonkeyPatch, sample: Path) 
 
 def _write_interrupted(fleet: Fleet, _: pytest.MonkeyPatch, sample: Path) -> None:
     """Deploy r1 with singletons. Kill the deploy of r2, of whose job only one replica ends."""
-    shared = {"env.REGION": "eu", "keys": ["shop/*"], "keys_read": ["flags"]}
+    shared: dict[str, Any] = {"env.REGION": "eu", "keys": ["shop/*"], "keys_read": ["flags"]}
     tables = (
         service("api", version="1", memory="500M", **shared),
         worker("mail", "all", version="1", singleton=True, extends="api", **{"env.QUEUE": "mail"}),
