@@ -58,13 +58,22 @@ class Writers(Program):
             self.slowest_s = max(self.slowest_s, self.world.elapsed_s - began_s)
 
 
-class BusyClient(Writers):
-    """A provider that also holds a lock, creates keys, and gets a steady flow of responses."""
+class Holder(Writers):
+    """A provider that also holds a lock."""
+
+    @asynccontextmanager
+    async def _running(self) -> AsyncIterator[None]:
+        async with super()._running(), self._client.lock("turn") as self.lock:
+            yield
+
+
+class BusyClient(Holder):
+    """A holder that also creates keys, and gets a steady flow of responses."""
 
     @asynccontextmanager
     async def _running(self) -> AsyncIterator[None]:
         self.key_count = 0
-        async with super()._running(), self._client.lock("turn") as self.lock:
+        async with super()._running():
             self.tasks += map(asyncio.create_task, (self._read(), self._create_keys()))
             yield
 
@@ -192,6 +201,24 @@ async def test_busy_client_leaves_a_lost_node_with_its_lock_and_writes_once(
     writers.lock.check()
     assert writers.key_count > 30
     assert not any(task.done() for task in writers.tasks)
+
+
+# The delay decides whether the node's report or its GOING reaches the client first.
+@pytest.mark.parametrize(("role", "delay_s"), [("leader", 3.25), ("follower", 3.5)])
+async def test_distant_holder_leaves_an_isolated_node_with_one_handshake(
+    scene: Scene, role: str, delay_s: float
+) -> None:
+    deployment = scene.deployment
+    node = deployment.leader if role == "leader" else deployment.followers[0]
+    holder = await scene.start(node, interval_s=0.2, client=Holder)
+
+    with scene.link(holder, *deployment.nodes, delay_s=0.4, is_steady=True):
+        await advance(delay_s)
+        with deployment.isolated(node):
+            await advance(9)
+
+    assert (scene.opened, scene.moves) == (1, 1)
+    holder.lock.check()
 
 
 async def test_first_lookup_does_not_wait_for_a_frozen_follower(scene: Scene) -> None:

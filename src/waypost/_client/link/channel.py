@@ -543,7 +543,8 @@ class Channel:
             else:
                 old.retire(RETIRE_S)
 
-        old.on_silent = old.on_late = lambda: None  # They would make the client leave ``new``.
+        # These would make the client leave ``new``. A node that is cut off repeats its GOING.
+        old.on_going = old.on_silent = old.on_late = lambda: None
         self._old_connections.add(old)
         old.closed.add_done_callback(lambda _: self._old_connections.discard(old))
         deadline = self._loop.call_later(HAND_OVER_S, close_old)

@@ -28,6 +28,7 @@ from waypost._client.link.failover import (
     describe_failures,
     search_wait_ms,
 )
+from waypost._client.link.liveness import ASKING_ROUND_TRIPS
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")
@@ -41,9 +42,8 @@ MOVE_WITHIN_S: Final = 0.1
 ASKING_WAITS_S: Final = (0, 0.05, 0.05, 0.05, 0.1, 0.1, 0.2, 0.2, 0.25, 0.25)
 
 # The time limit for asking about a late node, so that the questions do not delay the search after a
-# silence. A distant client gets `_ASKING_ROUND_TRIPS` on top, for the handshakes and one question.
+# silence. A distant client gets `ASKING_ROUND_TRIPS` on top.
 ASK_WITHIN_S: Final = 1.5
-_ASKING_ROUND_TRIPS: Final = 4
 
 
 class NodeSearch:
@@ -107,7 +107,7 @@ class NodeSearch:
         successor = other = None
         try:
             with suppress(WaypostError, TimeoutError):
-                limit_s = ASK_WITHIN_S + _ASKING_ROUND_TRIPS * current.round_trip_s
+                limit_s = ASK_WITHIN_S + ASKING_ROUND_TRIPS * current.round_trip_s
                 async with asyncio.timeout(limit_s):
                     other = await self.connect_to_other_node(current)
                     if await _should_move(current, other):
