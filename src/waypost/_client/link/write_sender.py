@@ -42,9 +42,7 @@ _HEAD_BYTES: Final = 16
 
 _KEY_WRITE_COST: Final = COMMANDS_PER_WRITE_MAX // KEY_WRITES_MAX
 
-_UNKNOWN_OUTCOME: Final = (
-    "The write may still be applied, so check the current state before retrying."
-)
+_UNKNOWN_OUTCOME: Final = "may still be applied, so check the current state before retrying."
 
 
 class _QueuedCommand[T](msgspec.Struct, frozen=True):
@@ -366,8 +364,8 @@ class WriteSender:
     def _resend(self, batch: _Batch) -> None:
         """Send a batch again, unless the registry may no longer recognize it as a duplicate."""
         if batch.may_be_applied and self._loop.time() - batch.sent_at > RESEND_MAX_S:
-            message = f"The registry did not respond within {RESEND_MAX_S} s. {_UNKNOWN_OUTCOME}"
-            self._give_up(batch, TimedOut(message))
+            problem = f"The registry did not respond within {RESEND_MAX_S} s."
+            self._give_up(batch, TimedOut(f"{problem} The write {_UNKNOWN_OUTCOME}"))
         else:
             self._send_batch(batch)
 
@@ -395,10 +393,12 @@ class WriteSender:
             if self._channel.connection is None:
                 message += f" {self._channel.unavailable()}"
         else:
-            message = f"{error} Tried {self.retry.failures} times in {timeout_s:g} s."
+            message = f"{error} Retried for {timeout_s:g} s."
 
         if may_be_applied:
-            return TimedOut(f"{message} {_UNKNOWN_OUTCOME}")
+            # The error may say that its own attempt was not applied.
+            subject = "The write" if error is None else "One of the attempts"
+            return TimedOut(f"{message} {subject} {_UNKNOWN_OUTCOME}")
         if isinstance(error, Overloaded):
             return Overloaded(message, retry_after=error.retry_after)
         if isinstance(error, Unavailable):

@@ -358,7 +358,7 @@ class CommandSender:
                 "The change may still be applied."
             )
 
-        message = f"{retry.error} Tried {retry.failures} times in {timeout_s:g} s."
+        message = f"{retry.error} Retried for {timeout_s:g} s."
         if isinstance(retry.error, Unavailable):
             return type(retry.error)(message)  # Keep the subclass, such as Overloaded.
         return Unavailable(message)

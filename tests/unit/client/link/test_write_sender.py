@@ -128,7 +128,7 @@ async def test_write_that_was_always_refused_raises_the_refusal() -> None:
         node.responders[wire.WRITE] = always("unavailable", "no leader")
         # Attempts start at 0, 74, 198 and 422 ms, so none is in flight at the timeout.
         registry._core.writes.retry._random = lambda: 1 - 1e-9
-        with pytest.raises(Unavailable, match=r"no leader Tried \d+ times") as caught:
+        with pytest.raises(Unavailable, match=r"no leader Retried for 0\.4 s\.$") as caught:
             await registry.deregister("orders", "o1")
         assert type(caught.value) is Unavailable
 

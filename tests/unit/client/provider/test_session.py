@@ -288,7 +288,7 @@ async def test_persistent_refusal_reports_the_attempt_count() -> None:
     async with scenario(timeout=0.3) as (registry, nodes):
         nodes[0].responders[wire.WRITE] = overloaded
 
-        with pytest.raises(Overloaded, match=r"too many Tried \d+ times"):
+        with pytest.raises(Overloaded, match="too many Retried for"):
             await registry.register("orders", port=1, wait=0)
 
 
