@@ -5,6 +5,7 @@ import re
 import subprocess
 import threading
 from collections import Counter
+from collections.abc import Coroutine
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import TracebackType
@@ -18,6 +19,7 @@ from waypost._base.net.event_loop import new_event_loop
 from waypost._server.api.dns.settings import DnsSettings
 from waypost._server.app import ServerThread
 from waypost._server.config import ServerConfig
+from waypost._server.registry.auth.principals import using_principal
 from waypost.model import Health, Instance
 
 HOSTS = {instance_id: f"127.0.0.{at}" for at, instance_id in enumerate(INSTANCE_IDS, 2)}
@@ -53,16 +55,17 @@ class Registry:
         self, instance_id: str, host: str, port: int = 80, service: str = SERVICE, **fields: Any
     ) -> None:
         instance = Instance(service, instance_id, host, port, **fields)
-        registry = self._thread.server.registry
-        self._thread.submit(registry.register(instance, ttl_ms=0)).result()
+        self._run(self._thread.server.registry.register(instance, ttl_ms=0))
 
     def set_health(self, instance_id: str, health: Health) -> None:
-        registry = self._thread.server.registry
-        self._thread.submit(registry.set_health(SERVICE, instance_id, health)).result()
+        self._run(self._thread.server.registry.set_health(SERVICE, instance_id, health))
 
     def deregister(self, instance_id: str) -> None:
-        registry = self._thread.server.registry
-        self._thread.submit(registry.deregister(SERVICE, instance_id)).result()
+        self._run(self._thread.server.registry.deregister(SERVICE, instance_id))
+
+    def _run(self, operation: Coroutine[Any, Any, object]) -> None:
+        with using_principal(None):  # Other threads and processes lack the test's context.
+            self._thread.submit(operation).result()
 
 
 class Backends:
