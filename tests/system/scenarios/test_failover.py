@@ -203,17 +203,17 @@ async def test_busy_client_leaves_a_lost_node_with_its_lock_and_writes_once(
     assert not any(task.done() for task in writers.tasks)
 
 
-# The delay decides whether the node's report or its GOING reaches the client first.
-@pytest.mark.parametrize(("role", "delay_s"), [("leader", 3.25), ("follower", 3.5)])
+# The phase decides whether the node's report or its GOING reaches the client first.
+@pytest.mark.parametrize(("role", "phase_s"), [("leader", 0.25), ("follower", 0.5)])
 async def test_distant_holder_leaves_an_isolated_node_with_one_handshake(
-    scene: Scene, role: str, delay_s: float
+    scene: Scene, role: str, phase_s: float
 ) -> None:
     deployment = scene.deployment
     node = deployment.leader if role == "leader" else deployment.followers[0]
     holder = await scene.start(node, interval_s=0.2, client=Holder)
 
     with scene.link(holder, *deployment.nodes, delay_s=0.4, is_steady=True):
-        await advance(delay_s)
+        await advance(3 + phase_s)
         with deployment.isolated(node):
             await advance(9)
 

@@ -55,10 +55,6 @@ SLOW_FACTOR: Final = 2
 # such report in that time, because without a quorum, every request would cause a handshake.
 STRANDED_S: Final = 2.0
 
-# The round trips for the handshakes with another node and for one question to it. A distant client
-# needs that much longer to act on such a report.
-ASKING_ROUND_TRIPS: Final = 4
-
 SLOW_MEMORY_S: Final = 20.0  # How long a slow response counts as recent.
 # Every timer is a little late. If that counted as a stall, a check would move its own deadline.
 _TIMER_SLACK_S: Final = 0.005
@@ -167,7 +163,7 @@ class Liveness:
         """Record that the node has lost its peers. Return False if it has said so recently."""
         is_news = now >= self._stranded_until
         if is_news:
-            self._stranded_until = now + STRANDED_S + ASKING_ROUND_TRIPS * self.round_trip_s
+            self._stranded_until = now + STRANDED_S
         return is_news
 
     def discount_stall(self, now: float) -> None:

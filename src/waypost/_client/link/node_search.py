@@ -28,7 +28,6 @@ from waypost._client.link.failover import (
     describe_failures,
     search_wait_ms,
 )
-from waypost._client.link.liveness import ASKING_ROUND_TRIPS
 from waypost.errors import Invalid, Unavailable, WaypostError
 
 log = SafeLogger("waypost.client")
@@ -42,8 +41,9 @@ MOVE_WITHIN_S: Final = 0.1
 ASKING_WAITS_S: Final = (0, 0.05, 0.05, 0.05, 0.1, 0.1, 0.2, 0.2, 0.25, 0.25)
 
 # The time limit for asking about a late node, so that the questions do not delay the search after a
-# silence. A distant client gets `ASKING_ROUND_TRIPS` on top.
+# silence. A distant client gets `_ASKING_ROUND_TRIPS` on top, for the handshakes and one question.
 ASK_WITHIN_S: Final = 1.5
+_ASKING_ROUND_TRIPS: Final = 4
 
 
 class NodeSearch:
@@ -107,7 +107,7 @@ class NodeSearch:
         successor = other = None
         try:
             with suppress(WaypostError, TimeoutError):
-                limit_s = ASK_WITHIN_S + ASKING_ROUND_TRIPS * current.round_trip_s
+                limit_s = ASK_WITHIN_S + _ASKING_ROUND_TRIPS * current.round_trip_s
                 async with asyncio.timeout(limit_s):
                     other = await self.connect_to_other_node(current)
                     if await _should_move(current, other):
@@ -192,11 +192,12 @@ async def _should_move(late: NodeConnection, other: NodeConnection) -> bool:
     """Ask ``other`` until it has lost the late node. Return False if that node recovers first."""
     for wait_s in ASKING_WAITS_S:
         await asyncio.sleep(wait_s)
+        # The client must leave anyway, and another handshake can cost a distant one its lock.
+        is_sent_away = late.is_going_away and not late.redirect_address
+        if (is_sent_away or late.is_silent or not late.is_open) and not _lacks_leader(other):
+            return True
         if not (late.is_open and late.is_late):
             break
-        # A search would now open the same connection again.
-        if (late.is_silent or late.is_going_away) and not _lacks_leader(other):
-            return True
         if await _has_lost(other, late):
             return late.is_late
     return False
