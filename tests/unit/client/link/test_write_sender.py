@@ -145,7 +145,7 @@ async def test_write_in_doubt_times_out_despite_later_refusals() -> None:
             or peer.close()
         )
 
-        with pytest.raises(TimedOut, match="may still be applied"):
+        with pytest.raises(TimedOut, match="One of the attempts may still be applied"):
             await registry.deregister("orders", "o1")
 
 

@@ -281,7 +281,7 @@ async def test_registration_is_retried_while_there_is_no_leader() -> None:
         assert registration.state == "registered"
 
 
-async def test_persistent_refusal_reports_the_attempt_count() -> None:
+async def test_persistent_refusal_reports_its_cause() -> None:
     def overloaded(peer: Peer, frame_id: int, body: bytes) -> None:
         peer.fault(frame_id, "overloaded", "too many", retry_after=0.05)
 
